@@ -144,13 +144,13 @@ def measure_idle(nodes: TimedCluster) -> None:
 def measure_change(nodes: TimedCluster) -> None:
     """Measures a node that applies, saves and acts on changes of the metadata, each to the entry of one shard."""
     node = next(each for each in nodes if each.engine.local(CATALOG) is None)
-    document, took_ms = nodes.lead(CATALOG).engine.replicated_metadata, []
+    document, took_ms = nodes.lead(CATALOG).engine.topology.replicated_metadata, []
     for number in islice(cycle(node.engine.metadata.shards), CHANGES):
         document.update(partial(_with_followers_swapped, number), _ignore)
         nodes.run()
         changes = document.changes_since(node.engine.metadata.epoch)
         nodes.cpu_ms.clear()
-        nodes.timed(node, partial(node.engine.replicated_metadata.apply_changes, changes))
+        nodes.timed(node, partial(node.engine.topology.replicated_metadata.apply_changes, changes))
         nodes.run()
         took_ms.append(nodes.cpu_ms[node.node])
     say(f"a change of the metadata: {statistics.mean(took_ms):.2f} ms on each node, at most {max(took_ms):.1f} ms")

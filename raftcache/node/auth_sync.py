@@ -98,7 +98,7 @@ class AuthSync:
         if engine is not None and (self._authorizer.enabled or holds) and now_ns >= self._next_read_ns:
             is_current = self._authorizer.state is TableState.CURRENT
             self._next_read_ns = now_ns + (CONFIRM_EVERY_NS if is_current and not holds else RETRY_EVERY_NS)
-            engine.replicated_metadata.read(partial(self._on_read, now_ns))
+            engine.topology.replicated_metadata.read(partial(self._on_read, now_ns))
         self._update()
         if not holds:
             # A cluster without users has nothing to revoke, and cannot switch access control on.
@@ -133,7 +133,7 @@ class AuthSync:
         with contextlib.suppress(RaftCacheError):
             changes = await PeerClient(self._node).call(peer, PULL_METADATA, engine.metadata.epoch)
             if changes is not None:
-                engine.replicated_metadata.apply_changes(changes)
+                engine.topology.replicated_metadata.apply_changes(changes)
 
     def unconfirmed_ns(self) -> int:
         """Returns for how long the table has gone unconfirmed. That is about 0 while access control is off."""
@@ -193,7 +193,7 @@ class AuthSync:
         """Gives the authorizer the table from this node's metadata, and tells it whether the table is current."""
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
-        if node.engine is None or node.engine.metadata_cache.in_doubt:
+        if node.engine is None or node.engine.topology.metadata_cache.in_doubt:
             if node.cluster is not None or self._was_closed:
                 state = TableState.MISSING
             else:

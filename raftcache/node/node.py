@@ -186,7 +186,7 @@ class Node:
         )
         yield from engine.start()
         self.engine = engine
-        engine.metadata_cache.subscribers.append(self._on_metadata)
+        engine.topology.metadata_cache.subscribers.append(self._on_metadata)
         self._on_metadata()
 
     def _on_metadata(self) -> None:
@@ -267,7 +267,7 @@ class Node:
 
     def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
         """Begins a leader transfer for an operator, and returns the replica that is to take over."""
-        return self.require_engine().leader_transfers.on_transfer_request(request)
+        return self.require_engine().core.leader_transfers.on_transfer_request(request)
 
     def _require_level(self, level: int) -> None:
         """Serves `REQUIRE_FEATURE_LEVEL`. Raises: `UnsupportedVersion` if this release is too old for `level`."""
@@ -367,7 +367,7 @@ class Node:
             if self.cluster == metadata.cluster and self.engine is not None:
                 # It may have been out of the cluster while the level was raised.
                 self._files.require_level(metadata.feature_level)
-                self.engine.metadata_cache.adopt(metadata)
+                self.engine.topology.metadata_cache.adopt(metadata)
                 return
             raise PreconditionFailed(f"node {self.node} already belongs to cluster {self.cluster}")
         if self.node not in metadata.nodes:

@@ -26,7 +26,11 @@ class OutageReporter:
             seconds = before.get(peer, 0)
             if peer != node.node and not node.network.connected(peer):
                 self._absent_seconds[peer] = seconds + 1
-                if seconds >= DOWN_SECONDS and peer not in self._reported and not node.engine.restarts.is_planned(peer):
+                if (
+                    seconds >= DOWN_SECONDS
+                    and peer not in self._reported
+                    and not node.engine.topology.restarts.is_planned(peer)
+                ):
                     self._reported.add(peer)
                     node.env.observer.event("node_down", peer=entry.name, address=entry.peer_address)
             elif peer in self._reported:

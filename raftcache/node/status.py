@@ -9,8 +9,8 @@ from raftcache.clock import NS_PER_MS
 from raftcache.formats.feature_level import NEWEST
 from raftcache.model.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
-from raftcache.node.job_progress import RestoreProgress, SnapshotProgress
-from raftcache.node.restarts import AnnouncedShutdown
+from raftcache.node.topology.job_progress import RestoreProgress, SnapshotProgress
+from raftcache.node.topology.restarts import AnnouncedShutdown
 from raftcache.raft.progress import FollowerHealth
 from raftcache.raft.ready import RaftRole
 from raftcache.shard.env import Env
@@ -196,14 +196,14 @@ def node_status(
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     reserve = env.settings.memory_reserve_bytes
-    notices = dict.fromkeys(engine.backups.notices() + engine.write_pacer.notices(), "node_notice")
-    notices |= dict.fromkeys(engine.scrub.notices() + engine.record_repair.notices(), "damage_found")
-    notices |= {f"it is {each.describe()}": "recovering" for each in engine.recovery_progress.current()}
-    problems = findings.problems | dict.fromkeys(engine.record_repair.problems(), "record_lost")
-    notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
-    notices |= dict.fromkeys(engine.controller.split_notices(), "not_splitting")
+    notices = dict.fromkeys(engine.storage.backups.notices() + engine.storage.write_pacer.notices(), "node_notice")
+    notices |= dict.fromkeys(engine.repair.scrub.notices() + engine.repair.record_repair.notices(), "damage_found")
+    notices |= {f"it is {each.describe()}": "recovering" for each in engine.repair.recovery_progress.current()}
+    problems = findings.problems | dict.fromkeys(engine.repair.record_repair.problems(), "record_lost")
+    notices |= dict.fromkeys(engine.topology.controller.notices(), "not_healing")
+    notices |= dict.fromkeys(engine.topology.controller.split_notices(), "not_splitting")
     lacking, work = lacking_headroom(env, engine.registry)
-    if lacking and not engine.space_guard.disk_low:
+    if lacking and not engine.core.space_guard.disk_low:
         free = f"{env.disk_free() // MIB:,} MiB are free, and {lacking // MIB + 1:,} MiB more are needed"
         notices[f"its disk is running out of space to {work}: {free}"] = "disk_short"
     # A member may be listed under its old name or address for a few seconds after a restart.
@@ -220,38 +220,38 @@ def node_status(
         feature_level=NEWEST,
         started_ms=started_ms,
         election_timeout_ms=env.settings.raft.election_timeout_ns // NS_PER_MS,
-        free_bytes=engine.space_guard.free_bytes(),
+        free_bytes=engine.core.space_guard.free_bytes(),
         memory_short=5 * (env.memory_free() - reserve) < env.settings.limits.memory_bytes_max - reserve,
-        cpu_percent=engine.load_reporter.cpu_percent,
+        cpu_percent=engine.topology.load_reporter.cpu_percent,
         hot_slot=_hot_slot(engine),
-        write_refusal=engine.space_guard.write_refusal,
-        disk_full=bool(engine.space_guard.disk_low),
-        log_damage=engine.log_repair.problem,
-        log_blocked=bool(engine.log.starved_reason) or engine.wal.full or latency.pending_ns() >= STUCK_NS,
-        snapshot_failures=engine.snapshots.failures(),
+        write_refusal=engine.core.space_guard.write_refusal,
+        disk_full=bool(engine.core.space_guard.disk_low),
+        log_damage=engine.repair.log_repair.problem,
+        log_blocked=bool(engine.log.starved_reason) or engine.log.wal.full or latency.pending_ns() >= STUCK_NS,
+        snapshot_failures=engine.storage.snapshots.failures(),
         log_latency_ms=latency.current_ns() // NS_PER_MS,
         advertised_log_latency_ms=latency.report().current_ns // NS_PER_MS,
         outpaced_latency_ms=latency.steady_ns() // NS_PER_MS if latency.outpaced else 0,
         refused_peers=network.refusals(),
         unreachable_peers=unreachable if env.timers.now >= CONNECT_TICKS else None,
         displaced_peers=[node for node in peers if network.is_address_taken(node)],
-        stalled_jobs=engine.controller.stalled_jobs(),
+        stalled_jobs=engine.topology.controller.stalled_jobs(),
         findings=ProcessFindings(problems, findings.notices | notices, findings.since_ms),
         replicas=[_replica_status(engine, each, each.shard in catching_up) for each in engine.replicas.values()],
         unopened=[
             UnopenedReplica(replica, each.shard, each.reason) for replica, each in engine.lifecycle.absent.items()
         ],
-        stopping=engine.restarts.is_stopping,
-        starting=engine.restarts.is_starting,
-        shutdowns=engine.restarts.shutdowns(),
-        snapshots=engine.progress.snapshots(),
-        restores=engine.progress.restores(),
+        stopping=engine.topology.restarts.is_stopping,
+        starting=engine.topology.restarts.is_starting,
+        shutdowns=engine.topology.restarts.shutdowns(),
+        snapshots=engine.topology.progress.snapshots(),
+        restores=engine.topology.progress.restores(),
     )
 
 
 def disk_used_bytes(engine: Engine) -> int:
     """Returns the disk space of the node's log and databases, with their free pages and unfinished copies."""
-    total = engine.wal.log_bytes
+    total = engine.log.wal.log_bytes
     for replica in engine.replicas.values():
         state = replica.state
         with suppress(StateLost, OSError):  # The replica meets the same error at its next step.
@@ -270,7 +270,7 @@ def _hot_slot(engine: Engine) -> int | None:
 
 def _replica_status(engine: Engine, replica: Replica, catching_up: bool) -> ReplicaStatus:
     raft, configuration = replica.raft, replica.raft.configuration
-    log_incomplete = engine.log_refill.problem(replica)
+    log_incomplete = engine.repair.log_refill.problem(replica)
     used = replica.machine.namespaces.total_usage() if replica.machine is not None else None
     return ReplicaStatus(
         replica=replica.replica_id,
@@ -294,7 +294,7 @@ def _replica_status(engine: Engine, replica: Replica, catching_up: bool) -> Repl
         verifying=replica.is_verifying and not replica.stopped,
         verification_progress=replica.state.verification.describe_progress() if replica.is_verifying else "",
         state_lost=replica.has_lost_state,
-        unreachable_logs=engine.log_refill.unreachable_logs(replica),
+        unreachable_logs=engine.repair.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,
         catching_up=catching_up,
     )
@@ -316,7 +316,7 @@ def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:
         unreliable={
             peer: health for peer in raft.progress if (health := raft.health_of(peer)) is not FollowerHealth.IN_SYNC
         },
-        change_waits_for=engine.reconciler.waiting_for.get(replica.shard, ""),
-        repair_waits_for=engine.reconciler.disagreements.get(replica.shard, ""),
-        diverged=engine.consistency_check.undecided.get(replica.shard, []),
+        change_waits_for=engine.topology.reconciler.waiting_for.get(replica.shard, ""),
+        repair_waits_for=engine.topology.reconciler.disagreements.get(replica.shard, ""),
+        diverged=engine.repair.consistency_check.undecided.get(replica.shard, []),
     )

@@ -22,7 +22,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
     engine = node.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
-    reads, caches = engine.pending.read_counts, engine.client_caches
+    reads, caches = engine.pending.read_counts, engine.caching.client_caches
     machines = [each.machine for each in engine.replicas.values() if each.machine is not None]
     replicas = [_sample_replica(replica) for replica in engine.replicas.values()]
     replicas += [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()]
@@ -35,14 +35,14 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         disk_free_bytes=disk_free_bytes,
         disk_used_bytes=disk_used_bytes(engine),
         disk_lacking_bytes=lacking_headroom(node.env, engine.registry)[0],
-        disk_full=bool(engine.space_guard.disk_low),
-        memory_full=bool(engine.space_guard.memory_low),
-        eviction_stalls=engine.evictions.stalls,
+        disk_full=bool(engine.core.space_guard.disk_low),
+        memory_full=bool(engine.core.space_guard.memory_low),
+        eviction_stalls=engine.caching.evictions.stalls,
         disk_reads=node.env.prefetcher.reads,
         disk_read_bytes=node.env.prefetcher.read_bytes,
         disk_read_wait_seconds=node.env.prefetcher.busy_ns / NS_PER_SECOND,
         loop_major_faults=node.env.prefetcher.major_faults(),
-        wal_bytes=engine.wal.log_bytes,
+        wal_bytes=engine.log.wal.log_bytes,
         memtable_bytes=sum(each.write_back.unstored_bytes for each in machines),
         in_flight_requests=len(engine.pending),
         in_flight_bytes=engine.pending.bytes.total,
@@ -52,11 +52,11 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         cache_recalls=caches.totals.recalls,
         cache_revocations=caches.totals.revocations,
         cache_refusals=dict(caches.totals.refusals),
-        watchers=len(engine.watches.watchers),
-        watchers_too_slow=engine.watches.too_slow,
-        watchers_compacted=engine.watches.compacted,
-        watch_history_bytes=engine.watches.histories.held_bytes,
-        backup_sent_bytes=engine.backups.sent_bytes,
+        watchers=len(engine.core.watches.watchers),
+        watchers_too_slow=engine.core.watches.too_slow,
+        watchers_compacted=engine.core.watches.compacted,
+        watch_history_bytes=engine.core.watches.histories.held_bytes,
+        backup_sent_bytes=engine.storage.backups.sent_bytes,
         backup_last_success_ms=engine.metadata.backup_status.last_success_ms,
         backup_interval_ms=engine.metadata.backup_status.interval_ms,
         backup_unconfigured=not engine.metadata.backup_status.expected_since_ms,
@@ -70,7 +70,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         shards_without_quorum=engine.registry.shards_without_quorum(),
         shards_under_replicated=engine.registry.under_replicated_shards(),
         jobs_open=len(engine.metadata.open_jobs()),
-        jobs_stalled=len(engine.controller.stalled_jobs()),
+        jobs_stalled=len(engine.topology.controller.stalled_jobs()),
         reads_served={"leader": reads.by_leader, "follower": reads.by_follower, "stale": reads.stale},
         reads_redirected=reads.redirected,
         forwarded=engine.router.forwarded,
@@ -116,7 +116,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
 def _sample_namespaces(engine: Engine, activity: ActivityCounters) -> dict[str, NamespaceSample]:
     """Returns each namespace's sample by name. Its size covers only the shards that this node leads."""
     led = _led_machines(engine)
-    samples, space = {}, engine.space_limiter.own_report()
+    samples, space = {}, engine.caching.space_limiter.own_report()
     for name, namespace in engine.metadata.namespaces.by_name.items():
         used, counted = [each.namespaces.usage(namespace.number) for each in led], activity.of(namespace.number)
         samples[name] = NamespaceSample(

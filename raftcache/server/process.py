@@ -539,15 +539,15 @@ class NodeProcess:
         observer.event("node_draining")
         engine = node.engine
         if engine is not None:
-            await wait_for_callback(engine.restarts.announce_shutdown)
+            await wait_for_callback(engine.topology.restarts.announce_shutdown)
         await shared.stop(LISTENER_GRACE_SECONDS)
         if engine is not None:
             give_up_ns = self._clock.monotonic_ns() + int(DRAIN_SECONDS * NS_PER_SECOND)
-            led = left = engine.leader_transfers.drain()
+            led = left = engine.core.leader_transfers.drain()
             # This polls, because leadership is decided in the Raft core, which has no asyncio events.
             while left and self._clock.monotonic_ns() < give_up_ns:
                 await asyncio.sleep(DRAIN_POLL_SECONDS)
-                left = engine.leader_transfers.drain()
+                left = engine.core.leader_transfers.drain()
             observer.event("node_drained", led=led, left=left)
             self._event_replicator.tick()
         health.shut_down()

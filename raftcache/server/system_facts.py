@@ -53,7 +53,7 @@ class FactsCollector:
         except OSError as error:
             raise Unavailable(f"it cannot inspect its machine: {error}") from error
         facts.sync_ms = engine.log.latency.current_ns() / NS_PER_MS
-        facts.disk_accepts_writes = not engine.space_guard.disk_low
+        facts.disk_accepts_writes = not engine.core.space_guard.disk_low
         facts.data_bytes = sum(replica.space.state_bytes for replica in engine.replicas.values())
         facts.read_wait_percent, facts.loop_faults_per_second = node.env.prefetcher.recent_load()
         others = [peer for peer in engine.metadata.nodes if peer != node.node]

@@ -1,5 +1,5 @@
-"""Everything that a node does for the shards whose replicas it runs. `node.engine` builds these components and decides
-the order in which they act.
+"""Everything that a node does for the shards whose replicas it runs. Its components belong to the `core`, or to
+the subsystem of storage, repair, caching or topology, and `node.engine` runs their turns.
 
 All code here is synchronous and runs on the event loop. It gets I/O, time and randomness from an `Env`, so the
 simulator can run it unchanged. A component takes the `Env` and the other components that it works with, and never the
@@ -18,6 +18,8 @@ Subpackages:
 - `repair`: finds and repairs damaged logs and diverged replicas.
 
 Modules:
+- `core`: puts together the replicas, their log and the routing, on which the subsystems build.
+- `background`: runs the work that no client waits for, within one budget.
 - `request`: `Request` and `Reply`, the interface between a gateway and its node.
 - `env`: `Env`, the clock, network, scheduler and disk that a node runs on.
 - `activity`: the node's counters of hits, misses, evictions and expirations.

@@ -1,13 +1,17 @@
 """The node's one count of ticks, and the periodic work that runs by it.
 
 A tick is the unit in which Raft counts time (`raft.tick_ms`). Work that is due in the same tick runs in the order in
-which it was registered, so that a simulation can be replayed. `Engine._start_timers` holds that order.
+which it was registered, so that a simulation can be replayed. `Engine.start` holds the order of the subsystems.
 
 A component counts no ticks of its own. It registers a method with `every`, tests `is_due` for a step of a method that
 runs more often, or compares `now` with a deadline.
 """
 
 from collections.abc import Callable
+from typing import Final
+
+HOUSEKEEPING_TICKS: Final = 10
+"""The period (about a second) of chores such as checking the disk, deleting log segments and dialing peers."""
 
 
 class Timers:

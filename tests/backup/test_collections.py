@@ -37,8 +37,8 @@ def save(location: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     wire.pipeline(*([b"HSET", name, *PAIRS] for name in names), "HSET small a 1", "EXPIRE kept 9000")
     wire.pipeline("EXPIRE brief 5", "EXPIRE short 100", "SELECT 1", [b"HSET", b"flushed", *PAIRS])
     with monkeypatch.context() as patch:
-        patch.setattr(old.nodes[1].engine.page_gc, "_remove_some", lambda _: None)
-        patch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
+        patch.setattr(old.nodes[1].engine.caching.page_gc, "_remove_some", lambda _: None)
+        patch.setattr(old.nodes[1].engine.caching.namespace_gc, "_remove_some", lambda _: None)
         wire.pipeline("FLUSHDB", "SELECT 0", "DEL deleted")
     states = machines(old, 2)
     assert sum(machine.keys_in(GARBAGE) for machine in states)
@@ -158,7 +158,7 @@ def test_a_backup_with_a_large_bitmap_is_restored(
 ) -> None:
     """The bitmap may have been flushed, and not removed yet."""
     old = RedisServers(1)
-    monkeypatch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
+    monkeypatch.setattr(old.nodes[1].engine.caching.namespace_gc, "_remove_some", lambda _: None)
     old.connect(old.nodes[1]).pipeline(*commands)
     (machine,) = machines(old, 1)
     machine.flush()

@@ -250,7 +250,7 @@ def test_unused_pages_of_a_collection_are_not_restored(
     servers = RedisServers(1, kind="pinned", limits=LimitsSection(collection_page_bytes=64))
     wire, (machine,) = servers.connect(servers.nodes[1]), machines(servers)
     with monkeypatch.context() as patch:
-        patch.setattr(servers.nodes[1].engine.page_gc, "_remove_some", lambda _: None)
+        patch.setattr(servers.nodes[1].engine.caching.page_gc, "_remove_some", lambda _: None)
         wire.pipeline([b"RPUSH", b"list", *ELEMENTS * 10], "LTRIM list -150 -1")
         assert machine.keys_in(GARBAGE)
         save(tmp_path, servers)

@@ -41,7 +41,7 @@ def with_shards(metadata: ClusterMetadata, count: int) -> ClusterMetadata:
 
 def grow(node: InProcessNode, count: int = 1) -> ClusterMetadata:
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(lambda metadata: with_shards(metadata, count), outcomes.append)
+    node.engine.topology.replicated_metadata.update(lambda metadata: with_shards(metadata, count), outcomes.append)
     node.nodes.until(lambda: bool(outcomes), "the change")
     assert isinstance(outcomes[0], ClusterMetadata), outcomes
     return outcomes[0]
@@ -148,7 +148,7 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
         read_metadata(node.disk, DATA)
     node.start()
     assert last == node.engine.metadata
-    nodes.until(lambda: not node.engine.metadata_cache.in_doubt, "the catalog to confirm the metadata")
+    nodes.until(lambda: not node.engine.topology.metadata_cache.in_doubt, "the catalog to confirm the metadata")
     assert last == read_metadata(node.disk, DATA)
 
 
@@ -180,7 +180,7 @@ def test_patches_from_before_a_whole_document_are_not_passed_on() -> None:
     epoch.
     """
     nodes = InProcessCluster(5)
-    relay, asking = nodes[4].engine.replicated_metadata, nodes[5].engine.replicated_metadata
+    relay, asking = nodes[4].engine.topology.replicated_metadata, nodes[5].engine.topology.replicated_metadata
     nodes.lead(CATALOG)
     nodes.hold_calls = lambda call: call.kind in SPREADING
     second = grow(nodes[4])

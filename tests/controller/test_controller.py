@@ -12,7 +12,7 @@ from tests.framework.nodes.cluster import InProcessCluster, administer
 
 def running(nodes: InProcessCluster) -> list[int]:
     """Returns the ids of the nodes whose controller has running parts."""
-    return [node.node for node in nodes if node.engine.controller.parts is not None]
+    return [node.node for node in nodes if node.engine.topology.controller.parts is not None]
 
 
 @pytest.mark.slow
@@ -22,7 +22,7 @@ def test_parts_run_on_the_catalogs_leader_only() -> None:
     leader = nodes.lead(CATALOG_SHARD)
     nodes.tick()
     assert [leader.node] == running(nodes)
-    assert leader.engine.local(CATALOG_SHARD).raft.term == leader.engine.controller.parts.term
+    assert leader.engine.local(CATALOG_SHARD).raft.term == leader.engine.topology.controller.parts.term
 
 
 def test_parts_stop_with_the_term_and_start_on_the_next_leader() -> None:
@@ -30,11 +30,11 @@ def test_parts_stop_with_the_term_and_start_on_the_next_leader() -> None:
     nodes = InProcessCluster()
     old = nodes.lead(CATALOG_SHARD)
     nodes.tick()
-    term = old.engine.controller.parts.term
+    term = old.engine.topology.controller.parts.term
     nodes.isolate(old)
     nodes.until(lambda: running(nodes) and old.node not in running(nodes), "another node to take over")
     [new] = running(nodes)
-    assert nodes[new].engine.controller.parts.term > term
+    assert nodes[new].engine.topology.controller.parts.term > term
 
 
 def test_balancer_runs_only_while_it_is_needed() -> None:
@@ -44,10 +44,10 @@ def test_balancer_runs_only_while_it_is_needed() -> None:
     for name in ("heal", "balance", "balance.leaders"):
         administer(nodes, leader.administration.change_setting(name, "off"))
     nodes.tick()
-    assert leader.engine.controller.parts.balancer is None
+    assert leader.engine.topology.controller.parts.balancer is None
     administer(nodes, leader.administration.change_setting("heal", "on"))
     nodes.tick()
-    assert leader.engine.controller.parts.balancer is not None
+    assert leader.engine.topology.controller.parts.balancer is not None
 
 
 def test_quota_round_of_a_deposed_leader_allocates_nothing() -> None:
@@ -56,7 +56,9 @@ def test_quota_round_of_a_deposed_leader_allocates_nothing() -> None:
     old, shard_leader = nodes.make_leader(nodes[1], CATALOG_SHARD), nodes.make_leader(nodes[3])
     nodes.hold_calls = lambda call: call.kind == NAMESPACE_USAGE.number
     namespaces = old.engine.metadata.namespaces.with_new("cache", NamespaceChange(keys_max=5))
-    old.engine.replicated_metadata.update(lambda metadata: replace(metadata, namespaces=namespaces), lambda _: None)
+    old.engine.topology.replicated_metadata.update(
+        lambda metadata: replace(metadata, namespaces=namespaces), lambda _: None
+    )
     nodes.until(lambda: bool(nodes.held), "a round")
     late = list(nodes.held)
     nodes.make_leader(nodes[2], CATALOG_SHARD)

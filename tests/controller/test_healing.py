@@ -95,7 +95,9 @@ def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
     """
     nodes = with_broken_link("heal.after 1s", spares=1)
     nodes[3].crash()
-    nodes.until(lambda: any("between node n4 and" in each for each in nodes[1].engine.controller.notices()), "a notice")
+    nodes.until(
+        lambda: any("between node n4 and" in each for each in nodes[1].engine.topology.controller.notices()), "a notice"
+    )
     join(nodes, nodes.add(), nodes[1])
     nodes.until(lambda: {1, 2, 5} == voters(nodes[2]), "healing")
 
@@ -153,7 +155,7 @@ def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stop
         stop_replica(nodes[node])
     nodes.tick(80)
     assert [] == planned(nodes)
-    notice = nodes[1].engine.controller.notices()[0]
+    notice = nodes[1].engine.topology.controller.notices()[0]
     assert notice.startswith("the stopped replicas of node")
     assert reason in notice
 

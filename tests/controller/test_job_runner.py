@@ -167,7 +167,7 @@ def test_a_cancel_at_any_step_tells_the_truth() -> None:
         nodes = cluster()
         asked = nodes[ASKED]
         cancel = partial(
-            asked.engine.replicated_metadata.update, partial(cancel_job, job_id=2, now_ms=1), lambda _: None
+            asked.engine.topology.replicated_metadata.update, partial(cancel_job, job_id=2, now_ms=1), lambda _: None
         )
         wire = Tripwire(nodes, step, lambda _: asked.scheduler.call_soon(cancel))  # noqa: B023 - called in this round
         administer(nodes, asked.administration.change_replicas(MOVE))
@@ -216,7 +216,7 @@ def test_a_drain_spreads_the_leaderships() -> None:
 def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
     """If one voter refuses a drained node's leadership, the other one takes it."""
     nodes = cluster()
-    nodes[unwilling].engine.leader_transfers.draining = True
+    nodes[unwilling].engine.core.leader_transfers.draining = True
     submit(nodes, DrainSpec((FIRST,)))
     assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
 
@@ -227,7 +227,7 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
     nodes = cluster()
     nodes.make_leader(nodes[2], CATALOG)
     for other in (2, 3):
-        nodes[other].engine.leader_transfers.draining = True
+        nodes[other].engine.core.leader_transfers.draining = True
     submit(nodes, DrainSpec((FIRST,)))
     nodes.tick(10)
     assert ["n1 to transfer leaderships"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
@@ -297,7 +297,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
 def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """A removal fails if another voter has died since it began, because the remaining voters would have no majority."""
     nodes = cluster()
-    with patch.object(nodes[FIRST].engine.reconciler, "_reconcile_shards", return_value=False):
+    with patch.object(nodes[FIRST].engine.topology.reconciler, "_reconcile_shards", return_value=False):
         submit(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
         nodes.until(lambda: nodes[2].engine.metadata.shards[SHARD].change is not None, "the removal to begin")
         nodes[3].crash()

@@ -119,7 +119,7 @@ def test_shard_time_does_not_jump_to_the_clock_of_the_next_leader() -> None:
         assert to.engine is not None
         target = to.engine.local(SHARD)
         assert target is not None
-        host.engine.leader_transfers.transfer(replica, target.replica_id)
+        host.engine.core.leader_transfers.transfer(replica, target.replica_id)
         shard.pass_ms(1_000)
         assert successor == shard.leader()[0], "leaders may go home after a while, but not at once"
         now_ms = shard.time_ms()

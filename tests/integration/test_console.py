@@ -20,7 +20,7 @@ import redis
 import raftcache
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
-from raftcache.node.job_progress import RestoreProgress, SnapshotProgress
+from raftcache.node.topology.job_progress import RestoreProgress, SnapshotProgress
 from raftcache.server.http.console.cluster import cluster_document
 from raftcache.v1 import kv_pb2
 from tests.framework.processes.browser import Browser, chromium

@@ -176,7 +176,7 @@ def test_node_that_lost_its_metadata_does_not_trust_an_older_copy() -> None:
     for damage in (lambda: outer.disk.flip_bit("data/metadata.json", 40, 2), lambda: None):
         cluster.restart(damage)
         assert "UNAVAILABLE" == cluster.outcome(b"")
-        outer.engine.metadata_cache.adopt(older)
+        outer.engine.topology.metadata_cache.adopt(older)
         cluster.wait_ms(1500)
         assert "UNAVAILABLE" == cluster.outcome(b"")
     cluster.nodes.heal()
@@ -213,7 +213,7 @@ def test_sole_node_that_could_not_save_the_switch_learns_it_before_it_serves() -
     nodes, table = InProcessCluster(1), AuthBench().authorizer.table
     node = nodes.lead(CATALOG_SHARD)
     assert node.server is not None
-    node.engine.metadata_cache._save = lambda _: False
+    node.engine.topology.metadata_cache._save = lambda _: False
     administer(nodes, PeerClient(node.server).update_metadata(lambda metadata: replace(metadata, auth=table)))
     node.crash()
     node.start()

@@ -34,7 +34,7 @@ def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) 
         if restarted:
             node.stop()
             node.start()
-    nodes.until(lambda: all(node.engine.space_guard.write_refusal for node in nodes), "every node to be full")
+    nodes.until(lambda: all(node.engine.core.space_guard.write_refusal for node in nodes), "every node to be full")
     leader = nodes.lead()
     nodes.until(lambda: not any(unmet(node) for node in nodes), "every node to be ready")
     assert isinstance(nodes.put(leader, b"more").result, StorageFull)

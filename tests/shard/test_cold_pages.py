@@ -187,7 +187,7 @@ def test_a_flush_ends_although_a_slow_disk_loses_its_pages_again(
     cache, ended = leader.page_cache, []
     monkeypatch.setattr("tests.framework.fakes.page_cache.PAGE_BYTES", page_bytes)
     cache.drop(pages_max or 1)
-    leader.engine.flusher.flush(leader.replica(), lambda: ended.append(True))
+    leader.engine.storage.flusher.flush(leader.replica(), lambda: ended.append(True))
     while not ended:
         assert cache.waits < 1000
         if not leader.scheduler.soon:
@@ -273,7 +273,7 @@ def test_flush_does_not_wait_for_a_repair_that_other_work_needs() -> None:
     nodes, leader = with_cold_flush()
     with leader.page_cache.hanging():
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
-        assert leader.engine.flusher.is_behind
+        assert leader.engine.storage.flusher.is_behind
     write_back, on_damage = machine_of(leader).write_back, leader.replica().state.known_damage.on_wait
     with patch.object(type(write_back), "request_pages", side_effect=lambda _: on_damage() or 0) as request_pages:
         while not request_pages.called:
@@ -288,7 +288,7 @@ def test_entries_do_not_wait_for_a_flush_that_has_stopped() -> None:
     nodes, leader = with_cold_flush()
     with leader.page_cache.hanging():
         writes = [nodes.put(leader, key, bytes(10_000)) for key in KEYS[:60]]
-        assert leader.engine.flusher.is_behind
+        assert leader.engine.storage.flusher.is_behind
         leader.disk_free = 0
     assert not all(leader.scheduler.step() for _ in range(1_000)), "the node does not come to rest"
     assert not leader.replica().unapplied
@@ -306,8 +306,8 @@ def test_a_flush_does_not_poll_a_replica_that_is_parked_within_an_entry(drift_by
     while not machine_of(leader).mid_entry:
         assert leader.scheduler.step()
     engine.ready_queue.parked[replica.replica_id] = replica
-    engine.flusher._unstored_bytes += drift_bytes
-    engine.flusher.flush(replica, lambda: ended.append(True))
+    engine.storage.flusher._unstored_bytes += drift_bytes
+    engine.storage.flusher.flush(replica, lambda: ended.append(True))
     assert not all(leader.scheduler.step() for _ in range(1_000)), "the node does not come to rest"
     engine._unpark(replica)
     nodes.run()

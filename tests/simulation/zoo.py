@@ -63,8 +63,8 @@ from raftcache.node.admin import cluster_status
 from raftcache.node.admin.backup import BackupAdmin
 from raftcache.node.admin.namespaces import NamespaceAdmin
 from raftcache.node.engine import Engine
-from raftcache.node.namespace_sync import NamespaceSync
 from raftcache.node.replica_reader import ReplicaReader
+from raftcache.node.topology.namespace_sync import NamespaceSync
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig

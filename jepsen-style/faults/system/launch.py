@@ -158,7 +158,7 @@ class FaultHooks:
         if self.node is not None and (engine := self.node.engine) is not None:
             for replica in list(engine.replicas.values()):
                 if replica.machine is not None and not replica.stopped and replica.machine.write_back.unstored_bytes:
-                    engine.flusher._store(replica)
+                    engine.storage.flusher._store(replica)
         return []
 
     def _states(self) -> list[dict[str, Any]]:

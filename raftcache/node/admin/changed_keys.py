@@ -161,7 +161,7 @@ class ChangedKeysAdmin:
 
         Raises: `InvalidRequest` for a bad position; `Unavailable`; `Overloaded`.
         """
-        collector = self._pop(position) or _Collector(self._node.require_engine().watches, position, is_by_client)
+        collector = self._pop(position) or _Collector(self._node.require_engine().core.watches, position, is_by_client)
         is_kept = False
         try:
             changed = await collector.take()

@@ -30,8 +30,8 @@ from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.model.ids import ShardId, Slot
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
 from raftcache.node.admin.peer_client import PeerClient
-from raftcache.node.job_progress import SNAPSHOT_PROGRESS, JobProgress
 from raftcache.node.node import Node
+from raftcache.node.topology.job_progress import SNAPSHOT_PROGRESS, JobProgress
 from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 from raftcache.shard.settings import MIB
 from raftcache.shard.split.split_point import SPLIT_POINTS, SplitPoint
@@ -68,7 +68,7 @@ class JobAdmin:
         receivers = {node for shard in changing for node in shard.receiving_nodes()}
         reachable = [node for node in receivers if node == self._node.node or self._node.network.connected(node)]
         reports = await self._peers.call_all(reachable, SNAPSHOT_PROGRESS, None)
-        return engine.progress.of_jobs(jobs, [snapshot for report in reports.values() for snapshot in report])
+        return engine.topology.progress.of_jobs(jobs, [snapshot for report in reports.values() for snapshot in report])
 
     async def steps(self, job: Job) -> list[str]:
         """Describes the job's current step in each shard that it is changing: what the shard's leader waits for."""
@@ -189,7 +189,7 @@ class JobAdmin:
         """
         now_ms, done = self._node.clock.wall_ms(), min(percent, PERCENT - 1)
         if namespace:
-            self._node.require_engine().progress.record_restore(namespace, done)
+            self._node.require_engine().topology.progress.record_restore(namespace, done)
             return
 
         def record(metadata: ClusterMetadata) -> ClusterMetadata:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from raftcache.catalog.jobs import Job
 from raftcache.model.ids import NO_REPLICA, ClusterId, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.admin.findings import Finding
-from raftcache.node.job_progress import JobProgress, RestoreProgress, SnapshotProgress
+from raftcache.node.topology.job_progress import JobProgress, RestoreProgress, SnapshotProgress
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.telemetry.events import JournalEvent

@@ -106,12 +106,12 @@ class PeerClient:
 
         Raises: whatever `transform` raises; `Unavailable`, `DeadlineExpired` or `OutcomeUnknown` if the catalog fails.
         """
-        document = self._node.require_engine().replicated_metadata
+        document = self._node.require_engine().topology.replicated_metadata
         return await wait_for_callback(partial(document.update, transform, author=author))
 
     async def read_metadata(self) -> ClusterMetadata:
         """Returns the current cluster metadata by a linearizable read, which also refreshes this node's copy."""
-        return await wait_for_callback(self._node.require_engine().replicated_metadata.read)
+        return await wait_for_callback(self._node.require_engine().topology.replicated_metadata.read)
 
     async def identify(self, address: str) -> NodeIdentity:
         """Asks the node at `address` who it is, and checks that it also answers at the address that it advertises to

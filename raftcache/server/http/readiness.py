@@ -67,7 +67,7 @@ def readiness_checks(node: Node, *, draining: bool, users: TableState = TableSta
         )
     # Replicas hold the same data, so disks, memory and shards fill up on all nodes at once. A full node stays ready: it
     # serves reads and the deletes that free space, and forwards writes to leaders that have space.
-    found.append(ReadinessCheck("disk", True, engine.space_guard.write_refusal))
+    found.append(ReadinessCheck("disk", True, engine.core.space_guard.write_refusal))
     found.append(
         ReadinessCheck(
             "space", True, "; ".join(r.space.local_refusal for r in engine.replicas.values() if r.space.local_refusal)

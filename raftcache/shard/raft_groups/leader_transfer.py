@@ -78,12 +78,11 @@ class LeaderTransfers:
         ready_queue: ReadyQueue,
         log: LogWriter,
         space_guard: SpaceGuard,
-        prepare: Callable[[Replica, Callable[[], None]], None],
     ) -> None:
-        """Before each transfer, `prepare(leader, start)` must call `start` once clients have dropped their copies."""
-        self._prepare = prepare
+        self.prepare: Callable[[Replica, Callable[[], None]], None] = lambda _, start: start()
+        """Calls its second argument once clients have dropped their copies from a leader. `CachingSubsystem` sets it."""
         self.is_sending: Callable[[Replica], bool] = lambda _: False
-        """Returns whether a leader is in the middle of a snapshot. The engine sets it."""
+        """Returns whether a leader is in the middle of a snapshot. `StorageSubsystem` sets it."""
         self.draining = False
         """Whether this node is shutting down, and so transfers all its leaderships away."""
         self._env = env
@@ -158,7 +157,7 @@ class LeaderTransfers:
             to = ReplicaId(-max(candidates)[-1])
         if to not in replica.raft.configuration.voters:
             raise PreconditionFailed(f"replica {to} is not a voter of shard {replica.shard}")
-        self._prepare(replica, partial(self._start_transfer, replica, to, reason))
+        self.prepare(replica, partial(self._start_transfer, replica, to, reason))
         return to
 
     def _start_transfer(self, replica: Replica, to: ReplicaId, reason: str) -> None:

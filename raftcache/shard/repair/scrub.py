@@ -9,11 +9,10 @@ nodes are healthy.
     records, in a checkpoint or live              by `RecordRepair`
 
 Rules of this file:
-- a pass is a generator that yields how to schedule its next step. Files are read in a thread, checkpoints in a child
-  process, and live records on the event loop;
+- the passes are one endless task of the `BackgroundRunner`, whose budget holds even if a pass then ends late. Files are
+  read in a thread, checkpoints in a child process, and live records on the event loop;
 - the rate is `scrub_bytes_per_second`, or as much more as it takes to end a pass within `scrub_pass_ms`. Each tick
   grants its part. Unused credit lapses, so there are no bursts;
-- live records take at most `LOOP_PERCENT_MAX` of the event loop's time, even if the pass then ends late;
 - a pass covers only what existed when it began, so it ends under any load;
 - damage counts only if the node still relies on the file, because other files may be deleted while they are read;
 - the position is not saved across a restart, because each start is followed by a verification of all states.
@@ -21,17 +20,15 @@ Rules of this file:
 Caveat: a checkpoint is verified at full speed, and the rate limit pauses the scrub afterwards.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import Corruption, NotCached, RaftCacheError, RecordLost
+from raftcache.errors import Corruption, NotCached, RecordLost
 from raftcache.flow_control.time_budget import TimeBudget
-from raftcache.shard.env import Env
-from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
-from raftcache.shard.raft_groups.log_writer import LogWriter
-from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.background import Pause, Steps, outcome_of
+from raftcache.shard.core import NodeCore
 from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.repair.state_repair import StateRepair
@@ -42,7 +39,6 @@ from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.state.engine import StateLost
 from raftcache.storage.state.file_check import FileCheck
-from raftcache.storage.state.tasks import OnDone
 from raftcache.storage.wal.segment_check import SegmentCheck
 
 PIECE_BYTES: Final = 128 << 10
@@ -61,10 +57,6 @@ STEP_NS: Final = 2 * NS_PER_MS
 """The time limit of one step of reading live records. It is short, because each uncached page blocks the event loop
 until the disk has read it.
 """
-LOOP_PERCENT_MAX: Final = 5
-"""The largest share of the event loop's time that reading live records may take, in percent. That is enough for about
-10,000 cached records a second.
-"""
 VERIFIER_BYTES: Final = 32 << 20
 """The cost of starting a process that verifies a checkpoint, as bytes charged to the scrub's rate limit. A start takes
 170 ms, so at the default rate these starts use at most 1 % of a core. A state below 1 MiB needs no process, and is
@@ -81,18 +73,13 @@ therefore begins a pass every 32 s.
 NOTICE_NS: Final = 24 * 3600 * NS_PER_SECOND
 """For how long `raftcache status` mentions damage that the scrub has found."""
 
-ScheduleStep = Callable[[Callable[[], None]], None]
-"""A function that schedules the scrub's next step: it calls its argument on the event loop when the pass may go on."""
-
 
 class _ScrubRate:
-    """The scrub's rate limit. Each tick grants bytes and time, and the scrub pauses unless it has credit of both."""
+    """The scrub's rate limit. Each tick grants bytes, and the scrub pauses unless it has credit."""
 
     def __init__(self, settings: EngineSettings) -> None:
         self.credit_bytes = -PASS_BYTES_MIN
         """The bytes that the scrub may still count against the limit."""
-        self.credit_ns = 0
-        """The time on the event loop that the scrub may still take."""
         self._settings = settings
         self._bytes_per_second = settings.storage.scrub_bytes_per_second
         self._read_bytes = self._counted_bytes = 0
@@ -113,7 +100,6 @@ class _ScrubRate:
         tick_ns = self._settings.raft.tick_ns
         tick_bytes = -(-self._bytes_per_second * tick_ns // NS_PER_SECOND)
         self.credit_bytes = min(0, self.credit_bytes) + tick_bytes
-        self.credit_ns = min(0, self.credit_ns) + tick_ns * LOOP_PERCENT_MAX // 100
 
     def count_read(self, *, records: int, size: int) -> None:
         """Counts a read against the limit, by its size or by its number of records, whichever counts more."""
@@ -139,41 +125,35 @@ class Scrubber:
 
     def __init__(
         self,
-        env: Env,
-        registry: ReplicaRegistry,
-        log: LogWriter,
-        lifecycle: ReplicaLifecycle,
+        core: NodeCore,
         log_repair: LogRepair,
         state_repair: StateRepair,
         verifier: CheckpointVerifier,
         files: SmallFiles,
     ) -> None:
-        self._env = env
+        self._env = env = core.env
         self._clock = env.clock
         self._scheduler = env.scheduler
-        self._registry = registry
-        self._log = log
-        self._lifecycle = lifecycle
+        self._registry = core.registry
+        self._log = core.log
+        self._lifecycle = core.lifecycle
+        self._lane = core.background.add_lane(is_endless=True)
         self._log_repair = log_repair
         self._files = files
         self._state_repair = state_repair
         self._verifier = verifier
         self._rate = _ScrubRate(env.settings)
         self._findings = self._found_ns = 0
-        self._running = self._closed = False
-        self._steps = self._passes()
+
+    def start(self) -> None:
+        """Begins the passes."""
+        self._lane.start(self, self._within_rate(self._passes()), None)
 
     def tick(self) -> None:
-        """Grants the bytes and the time that the scrub may use in this tick, and continues it if it was waiting."""
+        """Grants the bytes that the scrub may read in this tick."""
         if self._env.timers.is_due(PLAN_EVERY_TICKS):
             self._adjust_rate()
         self._rate.grant_tick()
-        if not self._running:
-            self._continue()
-
-    def close(self) -> None:
-        """Stops the scrub after its current step."""
-        self._closed = True
 
     def notices(self) -> list[str]:
         """Returns a warning for `raftcache status` if the scrub has found damage within the last day."""
@@ -184,14 +164,12 @@ class Scrubber:
             "files)"
         ]
 
-    def _continue(self) -> None:
-        """Runs the next step and schedules the one after, unless the rate limit is reached or the scrub is closed."""
-        self._running = self._rate.credit_bytes > 0 and self._rate.credit_ns > 0 and not self._closed
-        if self._running:
-            pause = next(self._steps)
-            pause(self._continue)
+    def _within_rate(self, steps: Steps[None]) -> Steps[None]:
+        """Takes the endless `steps` while the rate limit has credit."""
+        while True:
+            yield next(steps) if self._rate.credit_bytes > 0 else Pause.TICK
 
-    def _passes(self) -> Iterator[ScheduleStep]:
+    def _passes(self) -> Steps[None]:
         """Runs one pass after another, and emits `scrub_finished` after each."""
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
@@ -207,11 +185,11 @@ class Scrubber:
             self._env.observer.event(
                 "scrub_finished", bytes=self._rate.end_pass(), seconds=seconds, damaged=self._findings - findings
             )
-            yield self._scheduler.call_soon
+            yield Pause.TURN
 
     # --- What is read -------------------------------------------------------------------------------------------------
 
-    def _check_small_files(self) -> Iterator[ScheduleStep]:
+    def _check_small_files(self) -> Steps[None]:
         """Verifies the hard state and the other small files. Damaged ones are rewritten from memory and reported."""
         repaired: list[str] = []
         suspects: list[str] = []
@@ -228,13 +206,13 @@ class Scrubber:
         for path in repaired:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
-    def _check_database(self, replica: Replica) -> Iterator[ScheduleStep]:
+    def _check_database(self, replica: Replica) -> Steps[None]:
         """Checks and repairs what the replica would need after a power cut: its manifest, file and checkpoint."""
         machine, state = replica.machine, replica.state
         if not self._still_uses(replica, machine):
             return
         self._rate.charge(FILE_BYTES)
-        yield lambda then: state.files.begin_manifest_repair(lambda error: then())
+        yield from outcome_of(state.files.begin_manifest_repair)
         check = state.files.file_check()
         while not check.done and self._still_uses(replica, machine):
             size = yield from self._read_piece(check)
@@ -246,11 +224,11 @@ class Scrubber:
             self._state_repair.replace_file(replica)
             return
         self._rate.charge(_verification_bytes(replica))
-        outcome = yield from self._wait_for(partial(self._verifier.verify, replica))
+        outcome = yield from outcome_of(partial(self._verifier.verify, replica))
         if isinstance(outcome, Corruption):
             self._count_finding()
 
-    def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
+    def _check_segment(self, check: SegmentCheck) -> Steps[None]:
         """Verifies one segment of the log, piece by piece, and starts its repair if it is damaged."""
         while not check.done:
             before = check.batches
@@ -259,7 +237,7 @@ class Scrubber:
         if self._log_repair.on_segment_checked(check):
             self._count_finding()
 
-    def _check_live_records(self, replica: Replica) -> Iterator[ScheduleStep]:
+    def _check_live_records(self, replica: Replica) -> Steps[None]:
         """Verifies the replica's live records, a few at a time. It waits for the repair of a damaged one."""
         machine = replica.machine
         if machine is None:
@@ -278,40 +256,24 @@ class Scrubber:
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(replica.state.files.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
-            yield self._scheduler.call_soon if is_cached else self._env.prefetcher.wait_in_background
+            yield Pause.TURN if is_cached else Pause.PAGES
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.files.data_path
             self._rate.charge(_verification_bytes(replica))
-            outcome = yield from self._wait_for(partial(self._state_repair.verify, replica))
+            outcome = yield from outcome_of(partial(self._state_repair.verify, replica))
             if isinstance(outcome, Corruption):
                 self._report(path, outcome.message)
 
-    def _wait_for(self, begin: Callable[[OnDone], None]) -> Generator[ScheduleStep, None, RaftCacheError | None]:
-        """Starts background work by calling `begin`, pauses the pass until the work ends, and returns its error or None."""
-        outcomes: list[RaftCacheError | None] = []
-
-        def step(then: Callable[[], None]) -> None:
-            def done(error: RaftCacheError | None) -> None:
-                outcomes.append(error)
-                self._scheduler.call_soon(then)
-
-            begin(done)
-
-        yield step
-        return outcomes[0]
-
     def _check_some_records(self, audit: LiveStateCheck) -> bool:
         """Verifies the next live records for about `STEP_NS`. Returns False if it has requested their pages instead."""
-        began_ns = self._clock.monotonic_ns()
         is_cached = audit.request_pages()
         if is_cached:
             records, size = audit.step(TimeBudget(self._clock, STEP_NS).spent)
             self._rate.count_read(records=records, size=size)
-        self._rate.credit_ns -= self._clock.monotonic_ns() - began_ns
         return is_cached
 
-    def _read_piece(self, check: SegmentCheck | FileCheck) -> Generator[ScheduleStep, None, int]:
+    def _read_piece(self, check: SegmentCheck | FileCheck) -> Steps[int]:
         """Verifies the next `PIECE_BYTES` of a file in a thread, and returns the number of bytes that it has read."""
         sizes: list[int] = []
         yield partial(self._scheduler.run_blocking, lambda: sizes.append(check.step(PIECE_BYTES)))

@@ -1,7 +1,7 @@
 """The RPCs that the parts of `shard` serve, with the types of their requests and responses.
 
 They are declared here, and not beside their handlers, because most handlers are compiled (see `raftcache.formats.struct_format`).
-`Engine._serve_rpcs` names the handler of each. Where an RPC's timeout follows the configured election timeout or a
+The subsystem that serves one names its handler. Where an RPC's timeout follows the configured election timeout or a
 client's deadline, the caller passes a deadline, and the declared timeout is only the default.
 """
 

@@ -5,6 +5,7 @@
 LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from
 there.
 
+- `subsystem`: puts these modules together. It names their RPCs and timers.
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
 - `checkpoints`: decides when to take a checkpoint.
 - `log_compaction`: compacts the log behind a checkpoint, and keeps the node's shared log within its target.

@@ -104,7 +104,7 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
     take = replica.on_ready
 
     def watched(ready: Ready, now_ns: int) -> None:
-        health = engine.leader_transfers.on_health_request(replica.replica_id)
+        health = engine.core.leader_transfers.on_health_request(replica.replica_id)
         info = cluster_info(engine.metadata, {NodeId(3): late.server.status()})
         if ready.committed:
             pages.append((len(ready.committed), health.accepts_leadership, "applying its log" in str(info.problems)))

@@ -232,7 +232,9 @@ def test_an_administrator_sees_and_frees_the_libraries_of_a_user(cluster: AuthCl
     engine, ada, bob = cluster.nodes[1].engine, cluster.table.users["ada"].id, cluster.table.users["bob"].id
     owned = [(SHARED, "jobs"), (bob, "jobs"), (ada, "jobs"), (ada, "mail")]
     libraries = [Library(owner, name, b"\n" * 700, "0" * 40, ()) for owner, name in owned]
-    engine.replicated_metadata.update(lambda old: old.with_libraries({each.key: each for each in libraries}), repr)
+    engine.topology.replicated_metadata.update(
+        lambda old: old.with_libraries({each.key: each for each in libraries}), repr
+    )
     cluster.nodes.run()
     assert ["BYTES", "1400", "700", "0"] == [line.split()[-1] for line in command("auth user list").stdout.splitlines()]
     assert ["jobs", "700", "mail", "700"] == command("auth user show ada").stdout.split()[-4:]

@@ -62,7 +62,7 @@ def test_large_slot_is_split_off_once_and_then_reported() -> None:
     for key in [b"{b}%d" % number for number in range(24)] + [b"{f}%d" % number for number in range(9)]:
         nodes.put(nodes[1], key, bytes(60_000))
     configure(nodes, "split on")
-    nodes.until(lambda: bool(nodes.lead(CATALOG).engine.controller.split_notices()), "a notice")
+    nodes.until(lambda: bool(nodes.lead(CATALOG).engine.topology.controller.split_notices()), "a notice")
     nodes.tick(50)
     (job,) = [job for job in planned(nodes) if job.kind == "split"]
     assert (JobState.DONE, True) == (job.state, "split.size is 1MiB" in job.origin.reason)
@@ -78,7 +78,7 @@ def test_hot_shard_is_split_between_its_hot_keys() -> None:
     nodes = cluster("balance.after 1s", "split on", shards=3, spares=0)
     hot = nodes.make_leader(nodes[2])
     for _ in range(100):
-        hot.engine.load_reporter.cpu_percent = 95
+        hot.engine.topology.load_reporter.cpu_percent = 95
         for key in [b"b", b"f"] * 20:
             nodes.get(hot, key, run=False)
         nodes.tick()

@@ -67,11 +67,11 @@ def test_status_says_why_nothing_heals() -> None:
     """`status` says that healing lacks a host, and healing starts as soon as a node joins."""
     nodes = cluster("heal.after 1s", spares=0)
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "a notice")
+    nodes.until(lambda: bool(nodes[1].engine.topology.controller.notices()), "a notice")
     assert any("no other host" in notice for notice in administer(nodes, nodes[2].administration.cluster()).notices)
     join(nodes, nodes.add(), nodes[1])
     nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "healing")
-    assert [] == nodes[1].engine.controller.notices()
+    assert [] == nodes[1].engine.topology.controller.notices()
 
 
 @pytest.mark.slow
@@ -179,12 +179,12 @@ def test_a_leader_that_is_elected_again_watches_anew() -> None:
     """
     nodes = cluster("heal.after 4s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
+    nodes.until(lambda: bool(nodes[1].engine.topology.controller.notices()), "the node to count as dead")
     for leader in (nodes[2], nodes[1]):
         nodes.make_leader(leader, CATALOG)
     nodes.tick(15)
-    assert [] == nodes[1].engine.controller.notices()
-    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead again")
+    assert [] == nodes[1].engine.topology.controller.notices()
+    nodes.until(lambda: bool(nodes[1].engine.topology.controller.notices()), "the node to count as dead again")
 
 
 @pytest.mark.slow
@@ -209,8 +209,8 @@ def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     nodes.tick(5)
     nodes.make_leader(nodes[2], CATALOG)
     nodes.tick(40)
-    assert [] == nodes[2].engine.controller.notices()
-    nodes.until(lambda: bool(nodes[2].engine.controller.notices()), "the node to count as dead")
+    assert [] == nodes[2].engine.topology.controller.notices()
+    nodes.until(lambda: bool(nodes[2].engine.topology.controller.notices()), "the node to count as dead")
 
 
 @pytest.mark.slow
@@ -218,7 +218,7 @@ def test_the_round_of_a_deposed_leader_submits_nothing() -> None:
     """Load reports that arrive after a transfer of the catalog's leadership cause no job on the old leader."""
     nodes = cluster("heal.after 1s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
+    nodes.until(lambda: bool(nodes[1].engine.topology.controller.notices()), "the node to count as dead")
     nodes.hold_calls = lambda call: call.kind == LOAD_REPORT.number
     nodes.until(lambda: bool(nodes.held), "a round")
     configure(nodes, "heal on")

@@ -27,7 +27,9 @@ class SplitServers(RedisServers):
 
     def set_setting(self, name: str, value: str) -> None:
         """Changes a setting of the cluster."""
-        self.nodes[1].engine.replicated_metadata.update(lambda old: with_setting(old, name, value), lambda _: None)
+        self.nodes[1].engine.topology.replicated_metadata.update(
+            lambda old: with_setting(old, name, value), lambda _: None
+        )
         self.nodes.run()
 
     def split(self, shard: ShardId = SHARD) -> None:

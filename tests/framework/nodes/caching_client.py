@@ -39,7 +39,9 @@ class SteppedCachingClient:
         self.acknowledges = True
         engine = node.engine
         routes = MetadataRoutes(lambda: engine.metadata, dict, list, engine.registry.known_leader, node.node)
-        self._service = CacheService(replace(GATEWAY, routes=routes, **gateway_fields), lambda: engine.client_caches)
+        self._service = CacheService(
+            replace(GATEWAY, routes=routes, **gateway_fields), lambda: engine.caching.client_caches
+        )
         self._login = login
         self.connect()
 

@@ -233,7 +233,7 @@ class Network:
                 done(False)
                 return
             try:
-                incoming = peer.engine.snapshots.receive(self._owner.node, shard, message, size=source.size)
+                incoming = peer.engine.storage.snapshots.receive(self._owner.node, shard, message, size=source.size)
                 try:
                     while chunk := source.chunk():
                         incoming.add(chunk)
@@ -638,7 +638,7 @@ class InProcessCluster:
         """Transfers the shard's leadership to `node`, waits until it has committed in its term, and returns it."""
         leader = self.lead(shard)
         if leader is not node:
-            leader.engine.leader_transfers.transfer(leader.replica(shard), node.replica(shard).replica_id)
+            leader.engine.core.leader_transfers.transfer(leader.replica(shard), node.replica(shard).replica_id)
             self.run()
         self.until(
             lambda: node.leads(shard) and node.replica(shard).raft.committed_in_own_term(), f"{node.node} to lead"

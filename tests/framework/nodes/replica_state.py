@@ -29,9 +29,9 @@ def machine_of(node: InProcessNode) -> StateMachine:
 
 
 def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
-    taken = node.engine.checkpointer.checkpoints
-    node.engine.checkpointer.begin(node.replica())
-    nodes.until(lambda: node.engine.checkpointer.checkpoints > taken, "a checkpoint")
+    taken = node.engine.storage.checkpointer.checkpoints
+    node.engine.storage.checkpointer.begin(node.replica())
+    nodes.until(lambda: node.engine.storage.checkpointer.checkpoints > taken, "a checkpoint")
 
 
 def value(nodes: InProcessCluster, node: InProcessNode) -> bytes:
@@ -99,7 +99,7 @@ def make_cold(nodes: InProcessCluster, *, known: bool = True) -> None:
     nodes.tick(11)  # Followers apply all, and the prefetchers forget what they have loaded.
     for node in nodes:
         for replica in node.engine.replicas.values():
-            node.engine.flusher.flush(replica, lambda: None)
+            node.engine.storage.flusher.flush(replica, lambda: None)
             nodes.run()
             replica.machine.table.records._unchecked_pages = PAGES_PER_CHECK
         node.page_cache.drop()

@@ -21,7 +21,7 @@ class Stream:
         self.unread: list[bytes] = []
         self.finished: list[ErrorStatus | None] = []
         call = call_of("Watch", b"", login=login)
-        self.handler = WatchService(gateway, lambda: node.engine.watches).open(call, self)
+        self.handler = WatchService(gateway, lambda: node.engine.core.watches).open(call, self)
 
     def send(self, messages: list[bytes]) -> None:
         assert not self.finished, "a response after the end"

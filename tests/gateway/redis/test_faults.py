@@ -243,7 +243,7 @@ def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
         assert reply == wire.pipeline("WATCH lock", "MULTI", "DEL lock", "EXEC")[-1]
     wire.pipeline("WATCH lock", "SET lock 1")
     wire.call("DEL lock")
-    servers.nodes.lead().engine.watches.histories.of(SHARD).drop_oldest()
+    servers.nodes.lead().engine.core.watches.histories.of(SHARD).drop_oldest()
     assert wire.pipeline("MULTI", "DEL lock", "EXEC")[-1] is None
 
 

@@ -25,7 +25,7 @@ def servers() -> RedisServers:
 def hear_of_removal(node: InProcessNode) -> None:
     """Makes the node adopt cluster metadata without itself, as it may between any two of its callbacks."""
     directory = node.engine.metadata
-    node.engine.metadata_cache.adopt(replace(without_node(directory, node.node), epoch=directory.epoch + 1))
+    node.engine.topology.metadata_cache.adopt(replace(without_node(directory, node.node), epoch=directory.epoch + 1))
 
 
 def test_a_keyspace_event_after_the_removal_ends_only_the_subscriber(servers: RedisServers) -> None:
@@ -111,7 +111,7 @@ class BrokenSink:
 def test_an_error_in_a_sink_ends_only_its_own_watcher(servers: RedisServers, broken: str) -> None:
     """It is reported as a bug, and the node and the other watchers go on."""
     nodes, sink = servers.nodes, BrokenSink(broken)
-    watches, other = nodes[1].engine.watches, Stream(nodes[1]).watch(prefix=b"k")
+    watches, other = nodes[1].engine.core.watches, Stream(nodes[1]).watch(prefix=b"k")
     watcher = watches.open(WatchFilter(b"", None), sink, progress_ms=100)
     nodes.tick()
     nodes.put(nodes[1], b"k")

@@ -411,7 +411,7 @@ def test_deleting_a_user_overtakes_its_queued_changes(one: AuthCluster) -> None:
     """The user's change of a namespace was accepted first, and is then rejected without effect."""
     one.call("CreateRole", ROOT, name="shop", rights={"keys": [{"access": "admin", "namespace": "shop"}]})
     login, methods = one.add_user("bob", "shop"), one.access[1].methods
-    queue = one.nodes[1].engine.replicated_metadata._queue
+    queue = one.nodes[1].engine.topology.replicated_metadata._queue
     queue.add((9, 9), user_author("bob"), lambda _: None)
 
     async def race() -> None:

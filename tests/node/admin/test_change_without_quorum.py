@@ -37,7 +37,7 @@ def test_change_that_loses_its_majority_midway_has_an_unknown_outcome() -> None:
         return with_node(metadata, replace(metadata.nodes[others[0].node], admin_address="moved:1"))
 
     outcomes: list[ClusterMetadata | RaftCacheError] = []
-    leader.engine.replicated_metadata.update(change, outcomes.append)
+    leader.engine.topology.replicated_metadata.update(change, outcomes.append)
     nodes.until(lambda: bool(outcomes), "an answer")
     others[1].start()
     nodes.until(lambda: "moved:1" == others[1].engine.metadata.nodes[others[0].node].admin_address, "the commit")

@@ -219,7 +219,7 @@ def test_many_changes_come_in_pages_and_take_bounded_memory(monkeypatch: pytest.
 def test_idle_collectors_are_few_and_end() -> None:
     """A client that goes away leaves no watcher behind."""
     servers = RedisServers(1)
-    wire, watchers = servers.connect(servers.nodes[1]), servers.nodes[1].engine.watches.watchers
+    wire, watchers = servers.connect(servers.nodes[1]), servers.nodes[1].engine.core.watches.watchers
 
     async def script(feed: Feed) -> None:
         for _ in range(changed_keys.IDLE_COLLECTORS_MAX + 2):

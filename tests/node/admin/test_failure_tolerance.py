@@ -50,7 +50,7 @@ def leave_behind(nodes: InProcessCluster, *, full: int = 1) -> None:
     nodes.isolate(nodes[3])
     nodes.tick(25)
     nodes.put(nodes[1], b"k")
-    nodes[1].engine.checkpointer.begin(nodes[1].replica())
+    nodes[1].engine.storage.checkpointer.begin(nodes[1].replica())
     nodes.until(lambda: nodes[1].replica().log.start_index > nodes[3].replica().raft.last_index, "the compaction")
     nodes.heal()
     nodes.tick(6)
@@ -78,7 +78,7 @@ def test_follower_whose_snapshots_fail_does_not_count(full: int, cause: str) -> 
         )
     nodes[full].disk.clear_faults()
     nodes.until(lambda: status(nodes).healthy and is_ready(nodes[3]), "the follower to catch up")
-    assert (1, {}) == (status(nodes).failure_tolerance, nodes[full].engine.snapshots.failures())
+    assert (1, {}) == (status(nodes).failure_tolerance, nodes[full].engine.storage.snapshots.failures())
 
 
 def test_node_that_needs_a_snapshot_is_not_ready_and_its_shard_is_under_replicated() -> None:
@@ -93,7 +93,7 @@ def test_follower_that_needs_a_snapshot_gets_no_leadership() -> None:
     nodes = led_by_first()
     leave_behind(nodes)
     with pytest.raises(PreconditionFailed, match="waiting for a snapshot"):
-        nodes[1].engine.leader_transfers.on_transfer_request(TransferLeaderRequest(SHARD, NodeId(3)))
+        nodes[1].engine.core.leader_transfers.on_transfer_request(TransferLeaderRequest(SHARD, NodeId(3)))
 
 
 def test_member_that_needs_a_snapshot_is_not_fit_for_promotion() -> None:

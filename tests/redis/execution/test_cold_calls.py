@@ -194,7 +194,7 @@ def test_flushed_collections_are_deleted_many_at_once() -> None:
     wire.pipeline(*[f"RPUSH {name}" + " element" * 30 for name in NAMES])
     with (
         cold_pages(servers.nodes, faults_max=4),
-        patch.object(node.engine.page_gc, "_in_flight", {node.engine.local(1)}),
+        patch.object(node.engine.caching.page_gc, "_in_flight", {node.engine.local(1)}),
     ):
         wire.call("FLUSHDB")
         servers.until(lambda: len(NAMES) == machine.keys_in(GARBAGE))
@@ -283,7 +283,7 @@ def test_each_blocked_client_is_woken_as_soon_as_its_key_is_loaded() -> None:
     (namespace, key), *_ = shard.queues
     for blocked in clients:
         writer.call("RPUSH jobs element")
-        node.engine.flusher.flush(node.replica(), lambda: None)
+        node.engine.storage.flusher.flush(node.replica(), lambda: None)
         servers.nodes.run()
         node.page_cache.prefetcher._recent.clear()  # A page that was loaded just now is left to a page fault.
         node.page_cache.drop()

@@ -85,7 +85,7 @@ def interrupt(
 
 def fill_disk(node: InProcessNode) -> None:
     node.disk_free = node.settings.storage.disk_free_bytes_min - 1
-    node.engine.space_guard.tick()
+    node.engine.core.space_guard.tick()
 
 
 def wait_until_no_garbage(servers: RedisServers) -> None:
@@ -224,7 +224,7 @@ def test_the_parts_of_a_running_call_are_no_garbage() -> None:
     wire = servers.connect(servers.nodes.lead())
 
     def collect(leader: InProcessNode) -> None:
-        assert leader.engine.page_gc._next_removal(leader.replica(), machine_of(leader)) is None
+        assert leader.engine.caching.page_gc._next_removal(leader.replica(), machine_of(leader)) is None
 
     assert [1] * len(KEYS) == interrupt(servers, wire, COUNT_ALL, is_half_logged, collect)
     wait_until_no_garbage(servers)
@@ -263,7 +263,7 @@ def test_values_that_do_not_fit_are_rejected_before_the_first_part() -> None:
     wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
     fill(wire)
     wait_until_no_garbage(servers)
-    node.disk_free = node.engine.settings.storage.disk_free_bytes_min + 30_000 * len(KEYS)
+    node.disk_free = node.engine.core.env.settings.storage.disk_free_bytes_min + 30_000 * len(KEYS)
     logged = node.engine.log.wal.stats.bytes
     assert "too full" in wire.call([b"MSET", *[word for key in KEYS for word in (key, bytes(30_000))]])
     assert node.engine.log.wal.stats.bytes - logged < 1000
@@ -398,14 +398,14 @@ def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
     keys = [b"%04d" % number for number in range(3 * REMOVED_KEYS_MAX)]
     wire.call([b"MSET", *[part for key in keys for part in (key, b"")]])
     wait_until_no_garbage(servers)
-    leader.engine.flusher.flush(leader.replica(), lambda: None)
+    leader.engine.storage.flusher.flush(leader.replica(), lambda: None)
     servers.nodes.run()
     flushed, step = [], leader.scheduler.step
 
     def measured_step() -> bool:
         if machine.mid_command and not flushed:
             flushed.append(None)
-            leader.engine.flusher.flush(leader.replica(), lambda: flushed.append(machine.write_back.flushed))
+            leader.engine.storage.flusher.flush(leader.replica(), lambda: flushed.append(machine.write_back.flushed))
         assert machine.write_back.unstored_removals < 2 * REMOVED_KEYS_MAX
         return step()
 
@@ -420,7 +420,7 @@ def test_a_large_commit_does_not_displace_the_watch_history() -> None:
     servers = RedisServers(1, kind="pinned", limits=TINY, apply_bytes_per_turn=1, watch_history_bytes=CHUNK_BYTES)
     pairs = [word for number in range(1_000) for word in (b"key:%d" % number, b"v")]
     assert b"OK" == servers.connect(servers.nodes.lead()).call([b"MSET", *pairs])
-    history = servers.nodes.lead().engine.watches.histories.of(SHARD)
+    history = servers.nodes.lead().engine.core.watches.histories.of(SHARD)
     assert history is not None
     assert (0, True) == (history.floor, history.held_bytes > 2 * CHUNK_BYTES)
 
@@ -431,12 +431,16 @@ def test_a_large_call_needs_room_for_the_ttls_that_it_adds() -> None:
     wire, node = servers.connect(servers.nodes[1]), servers.nodes[1]
     wire.call([b"MSET", *[word for key in KEYS for word in (key, b"0")]])
     expire_all = script("for _, key in ipairs(KEYS) do redis.call('expire', key, 600) end", *map(bytes.decode, KEYS))
-    with patch.object(node.engine.commit_space, "reserve", wraps=node.engine.commit_space.reserve) as reserve:
+    with patch.object(
+        node.engine.storage.commit_space, "reserve", wraps=node.engine.storage.commit_space.reserve
+    ) as reserve:
         wire.call(expire_all)
         first = reserve.call_args.args[2]
         wire.call(expire_all)
         assert (len(KEYS), 0) == (first.new_ttls, reserve.call_args.args[2].new_ttls)
     node.replica().space.state_bytes, node.disk_free = 1 << 30, node.settings.storage.disk_free_bytes_min
-    node.engine.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000), grows=False)
+    node.engine.storage.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000), grows=False)
     with pytest.raises(StorageFull):
-        node.engine.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000, 100_000), grows=False)
+        node.engine.storage.commit_space.reserve(
+            node.replica(), b"id", CommitSize(8 << 20, 100_000, 100_000), grows=False
+        )

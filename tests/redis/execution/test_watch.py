@@ -26,7 +26,7 @@ def commits(wire: Wire) -> bool:
 def drop_history(servers: RedisServers) -> None:
     """Does what many writes of other keys would do."""
     for node in servers.nodes:
-        history = node.engine.watches.histories.of(SHARD)
+        history = node.engine.core.watches.histories.of(SHARD)
         while history.held_bytes:
             history.drop_oldest()
 

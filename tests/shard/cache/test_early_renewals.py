@@ -194,7 +194,7 @@ def test_the_rights_on_a_lock_are_checked_during_a_stall(lock: bytes, outcome: t
 def test_a_replica_declines_the_leadership_during_a_large_call() -> None:
     """An automatic transfer would interrupt all renewals."""
     cluster = Cluster()
-    transfers, replica_id = cluster.leader.engine.leader_transfers, cluster.leader.replica().replica_id
+    transfers, replica_id = cluster.leader.engine.core.leader_transfers, cluster.leader.replica().replica_id
     with cluster.stalled():
         assert not transfers.on_health_request(replica_id).accepts_leadership
     assert transfers.on_health_request(replica_id).accepts_leadership

@@ -118,7 +118,7 @@ def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
     nodes.away(late)
     cache.put(COLD)
     cache.read(HOT)
-    leader.engine.checkpointer.begin(leader.replica())
+    leader.engine.storage.checkpointer.begin(leader.replica())
     nodes.tick(12)
     late.start()
     nodes.until(nodes.caught_up, "the snapshot")
@@ -215,7 +215,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
     cache.nodes.run()
     assert all(isinstance(each.result, PutManyResult) and not each.result.refused for each in asked)
     assert 100 + 40 < max(held) <= 100 + 40 + 2 * 50
-    assert cache.nodes.lead().engine.evictions.stalls
+    assert cache.nodes.lead().engine.caching.evictions.stalls
 
 
 @pytest.mark.slow
@@ -270,7 +270,7 @@ def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> N
     cache.set("lru", keys_max=10)
     written = cache.put([b"new"]).reply
     cache.nodes.tick()
-    assert (10, 0) == (cache.table.usage[CACHE].keys, cache.nodes[1].engine.evictions.stalls)
+    assert (10, 0) == (cache.table.usage[CACHE].keys, cache.nodes[1].engine.caching.evictions.stalls)
     assert 10 < cache.nodes[1].replica().raft.last_index - written.index
 
 
@@ -336,7 +336,7 @@ def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> 
     cache = Cache(InProcessCluster(1), "lru", bytes_max=10_000)
     cache.put(HOT, bytes(1000))
     cache.nodes.tick()
-    assert cache.nodes[1].engine.evictions.stalls
+    assert cache.nodes[1].engine.caching.evictions.stalls
 
 
 def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:

@@ -236,7 +236,7 @@ def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
 def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
     """A read that needs a log entry fails with `StorageFull` when the log's last space is reserved for elections."""
     put(nodes, 5)
-    space_guard = nodes[1].engine.space_guard
+    space_guard = nodes[1].engine.core.space_guard
     space_guard.write_refusal, space_guard.refuses_deletes = "full", True
     advance(nodes, 5)
     assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
@@ -431,10 +431,10 @@ def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
 def test_nothing_is_removed_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
     """Expired keys are not removed when the log's last space is reserved for elections."""
     put(nodes, 5)
-    space_guard = nodes[1].engine.space_guard
+    space_guard = nodes[1].engine.core.space_guard
     space_guard.write_refusal, space_guard.refuses_deletes = "full", True
     advance(nodes, 5)
-    nodes[1].engine.expiry.tick()
+    nodes[1].engine.caching.expiry.tick()
     nodes.run()
     assert 1 == records(nodes[1])
 

@@ -244,7 +244,7 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
     assert cluster.call("Put", key=b"{t}", lease=lease, namespace="ours").succeeded
     for prefix in (b"{t}a", b"{t}b"):
         cluster.fill(1000, prefix)
-    cluster.node.engine.namespace_gc._next_removal = lambda *_: None
+    cluster.node.engine.caching.namespace_gc._next_removal = lambda *_: None
     cluster.admin("drop")
     assert cluster.node.replica(cluster.hot).machine.namespaces.dropped_with_keys()
     nodes.make_leader(next(node for node in nodes if node is not cluster.node), cluster.hot)
@@ -321,7 +321,7 @@ def test_no_share_moves_while_an_allocation_may_still_arrive(monkeypatch: pytest
     """No share is moved while an allocation is in flight, because its quota could be given out twice."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60)
     cluster.nodes.tick(4)
-    allocator, cold = cluster.node.engine.controller.parts.quota_allocator, cluster.hot % 3 + 1
+    allocator, cold = cluster.node.engine.topology.controller.parts.quota_allocator, cluster.hot % 3 + 1
     monkeypatch.setattr(allocator, "_submit", lambda requests, sink: None)
     allocation = cluster.node.replica(cold).machine.namespaces.allocation
     allocator._send(cold, replace(allocation, stamp=(allocation.stamp[0], allocation.stamp[1] + 1)))

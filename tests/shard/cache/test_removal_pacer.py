@@ -45,7 +45,7 @@ class Cluster:
     @contextmanager
     def dropped(self) -> Iterator[None]:
         """Drops `old`, but purges none of its keys before the end of the block."""
-        with patch.object(self.leader.engine.namespace_gc, "_next_removal", return_value=None):
+        with patch.object(self.leader.engine.caching.namespace_gc, "_next_removal", return_value=None):
             administer(self.nodes, self.leader.administration.namespaces.drop("old"))
             self.nodes.tick(12)
             assert self.machine.namespaces.dropped_with_keys()
@@ -139,14 +139,14 @@ def test_a_purge_leaves_the_watch_history_to_other_namespaces() -> None:
     with cluster.dropped():
         revision = cluster.machine.revision
     cluster.nodes.tick()
-    page = cluster.leader.engine.watches.histories.current(SHARD).page(revision)
+    page = cluster.leader.engine.core.watches.histories.current(SHARD).page(revision)
     assert (1, cluster.machine.revision) == (len(page.changes), page.through)
 
 
 def test_removals_lose_their_priority_once_the_shortage_is_over() -> None:
     """Otherwise one shortage would slow down the writes after every later flush."""
     cluster = Cluster()
-    pacer, replica = cluster.leader.engine.namespace_gc._pacer, cluster.leader.replica()
+    pacer, replica = cluster.leader.engine.caching.namespace_gc._pacer, cluster.leader.replica()
     cluster.make_short("disk")
     assert pacer.is_urgent(replica)
     cluster.leader.disk_free = 1 << 40

@@ -66,7 +66,7 @@ class SmallNodes:
     def tick(self, ticks: int) -> None:
         for _ in range(ticks):
             if self.small.server is not None:
-                taken = file_bytes(self.small) + self.small.engine.wal.log_bytes
+                taken = file_bytes(self.small) + self.small.engine.log.wal.log_bytes
                 self.small.disk_free = self.nodes.settings.storage.disk_free_bytes_min + self.disk_bytes - taken
             self.nodes.tick()
 
@@ -111,7 +111,7 @@ class SmallNodes:
     def room(self) -> int:
         self.tick(1)
         engine = self.small.engine
-        return key_room_bytes(self.small.server.env, engine.registry, log_bytes=engine.wal.log_bytes)
+        return key_room_bytes(self.small.server.env, engine.registry, log_bytes=engine.log.wal.log_bytes)
 
     def causes(self, name: str) -> list[str]:
         return administer(self.nodes, self.admin.describe(name))[0].limited_by
@@ -209,10 +209,10 @@ def test_a_nodes_limit_holds_while_it_verifies_its_state() -> None:
     cluster.write("cache", 10)
     engine = cluster.nodes[1].engine
     number = engine.metadata.namespaces.named("cache").number
-    size, _ = engine.space_limiter.limits_of(SHARD, number)
+    size, _ = engine.caching.space_limiter.limits_of(SHARD, number)
     restart_verifying(cluster.small)
     cluster.nodes.tick(30)
-    assert DISK_BYTES > size == engine.space_limiter.limits_of(SHARD, number)[0]
+    assert DISK_BYTES > size == engine.caching.space_limiter.limits_of(SHARD, number)[0]
 
 
 @pytest.mark.slow
@@ -249,9 +249,9 @@ def test_a_foreign_file_that_nearly_fills_the_disk_costs_no_keys_at_first() -> N
     cluster.create("cache")
     held = cluster.write("cache", 100)
     checkpoint(cluster.nodes, cluster.small)
-    cluster.small.engine.compactor.request(cluster.small.replica())
+    cluster.small.engine.storage.compactor.request(cluster.small.replica())
     cluster.tick(60)
-    cluster.disk_bytes = file_bytes(cluster.small) + cluster.small.engine.wal.log_bytes + (40 << 10)
+    cluster.disk_bytes = file_bytes(cluster.small) + cluster.small.engine.log.wal.log_bytes + (40 << 10)
     assert held == cluster.keys("cache")
 
 
@@ -276,7 +276,7 @@ def test_a_shortage_is_not_applied_at_once_to_a_state_that_arrives() -> None:
     cluster.disk_bytes = DISK_BYTES * 5 // 8
     cluster.tick(20)
     cluster.small.engine.lifecycle.restart(cluster.small.replica(), "a test")
-    cluster.small.engine.space_limiter.tick()
+    cluster.small.engine.caching.space_limiter.tick()
     cluster.tick(30)
     assert held == cluster.keys("cache")
 
@@ -290,7 +290,7 @@ def test_collections_count_for_the_disk_space_that_they_take() -> None:
     cluster.write_hashes("cache", 20, fields=100)
     checkpoint(cluster.nodes, cluster.small)
     cluster.tick(10)
-    counted = cluster.small.engine.space_limiter.own_report().used_bytes
+    counted = cluster.small.engine.caching.space_limiter.own_report().used_bytes
     assert cluster.small.replica().state.pages.space()[0] == pytest.approx(counted, rel=0.1)
 
 
@@ -341,9 +341,9 @@ def test_other_keys_wait_for_the_compaction_of_a_cache() -> None:
 def test_a_node_without_caches_leaves_the_limit_of_its_log_alone() -> None:
     """The limit that a small disk needs is a second one."""
     cluster = SmallNodes()
-    cluster.small.engine.checkpointer.log_compactor.log_bytes_max = 1
+    cluster.small.engine.storage.checkpointer.log_compactor.log_bytes_max = 1
     cluster.tick(10)
-    assert 1 == cluster.small.engine.checkpointer.log_compactor.log_bytes_max
+    assert 1 == cluster.small.engine.storage.checkpointer.log_compactor.log_bytes_max
 
 
 @pytest.mark.slow
@@ -351,7 +351,7 @@ def test_keys_that_cannot_be_evicted_are_neither_refused_nor_delayed() -> None:
     """Under the policy `ttl`, keys without a TTL outgrow the limit, and a few keys with a TTL still stay."""
     cluster = SmallNodes()
     cluster.create("cache", Eviction.TTL)
-    assert (140, 0) == (cluster.write("cache", 140), cluster.small.engine.evictions.stalls)
+    assert (140, 0) == (cluster.write("cache", 140), cluster.small.engine.caching.evictions.stalls)
     assert 140 < cluster.write("cache", 30, ttl_ms=1 << 30) < 150
 
 
@@ -378,8 +378,8 @@ def test_a_policy_frees_pages_on_a_disk_that_is_full_already() -> None:
     cluster.disk_bytes *= 100
     cluster.create("cache", Eviction.NONE)
     cluster.write("cache", 100)
-    cluster.small.engine.compactor.request(cluster.small.replica())
-    cluster.small.engine.checkpointer.request(cluster.small.replica())
+    cluster.small.engine.storage.compactor.request(cluster.small.replica())
+    cluster.small.engine.storage.checkpointer.request(cluster.small.replica())
     cluster.tick(60)
     cluster.disk_bytes = 0
     assert 100 == cluster.keys("cache")
@@ -396,10 +396,10 @@ def test_a_node_leaves_free_space_to_the_others_on_its_host() -> None:
     cluster.write("cache", 40)
     engine = cluster.small.engine
     number = engine.metadata.namespaces.named("cache").number
-    alone, _ = engine.space_limiter.limits_of(SHARD, number)
+    alone, _ = engine.caching.space_limiter.limits_of(SHARD, number)
     engine.metadata.nodes.update({node: replace(each, host="h") for node, each in engine.metadata.nodes.items()})
-    engine.space_limiter.tick()
-    assert engine.space_limiter.limits_of(SHARD, number)[0] < alone * 19 // 20
+    engine.caching.space_limiter.tick()
+    assert engine.caching.space_limiter.limits_of(SHARD, number)[0] < alone * 19 // 20
 
 
 @pytest.mark.slow
@@ -408,7 +408,7 @@ def test_the_log_keeps_to_its_part_of_a_small_disk() -> None:
     cluster = SmallNodes(log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=1 << 30)
     cluster.create("cache")
     cluster.write("cache", 120)
-    assert cluster.small.engine.wal.log_bytes < DISK_BYTES // 3
+    assert cluster.small.engine.log.wal.log_bytes < DISK_BYTES // 3
 
 
 @pytest.mark.slow
@@ -417,7 +417,7 @@ def test_the_log_stays_short_when_the_databases_have_taken_its_space() -> None:
     cluster = SmallNodes(log_bytes_per_checkpoint=1 << 30, trailing_log_bytes=1 << 30)
     cluster.create("kept", Eviction.NONE)
     cluster.write("kept", 80)
-    wal = cluster.small.engine.wal
+    wal = cluster.small.engine.log.wal
     assert wal.log_bytes > 300 << 10
     cluster.disk_bytes = file_bytes(cluster.small)
     cluster.tick(5)

@@ -77,7 +77,7 @@ def test_a_stopped_client_delays_one_write_by_one_delegation_and_no_other_key(no
     assert 0 < ticks_until(nodes, write) <= DELEGATION_TICKS * 2 // 10
     assert 0 == ticks_until(nodes, nodes.put(leader, b"second"))
     client.live(10)
-    assert (MISS, 1) == (client.read(b"second"), leader.engine.client_caches.totals.revocations)
+    assert (MISS, 1) == (client.read(b"second"), leader.engine.caching.client_caches.totals.revocations)
 
 
 def test_a_client_that_never_acknowledges_gets_no_more_time(nodes, leader, client) -> None:
@@ -109,7 +109,7 @@ def test_a_delegation_that_the_leader_has_ended_gets_no_more_time(nodes, leader,
     """That also holds for a request for time that was queued before the end."""
     nodes.tick(5)
     client.request(CacheRequest(delegation=1, extend_at=client.store.now()))
-    leader.engine.client_caches.pause_caching(leader.replica())
+    leader.engine.caching.client_caches.pause_caching(leader.replica())
     assert DELEGATION_TICKS - 5 == ticks_until(nodes, nodes.put(leader, b"k"))
 
 
@@ -301,7 +301,7 @@ def test_a_leader_in_its_grace_period_passes_the_slots_and_the_longer_duration_o
 
 def test_a_slot_is_not_recorded_once_its_removal_is_proposed(leader, client) -> None:
     """The next leader would not wait for a copy that left while the removal was in flight."""
-    slots = leader.engine.client_caches.leaders[SHARD].slots
+    slots = leader.engine.caching.client_caches.leaders[SHARD].slots
     assert {slot_of(b"k")} == slots.recorded
     slots.propose([], 2_000, lambda: None)
     assert set() == slots.recorded
@@ -309,7 +309,7 @@ def test_a_slot_is_not_recorded_once_its_removal_is_proposed(leader, client) -> 
 
 def test_a_slot_is_not_recorded_if_its_proposal_fails(nodes, follower) -> None:
     """The next leader would not wait for the copies of a slot that the log lacks."""
-    slots = CachedSlots(follower.replica().machine.ownership, follower.engine.internal_proposals, 0)
+    slots = CachedSlots(follower.replica().machine.ownership, follower.engine.core.internal_proposals, 0)
     slots.propose([slot_of(b"k")], 2_000, lambda: None)
     nodes.run()
     assert (False, set()) == (slots.is_proposing, slots.recorded)
@@ -318,7 +318,7 @@ def test_a_slot_is_not_recorded_if_its_proposal_fails(nodes, follower) -> None:
 def test_the_cached_slots_shrink_to_those_that_have_copies(nodes, leader, client) -> None:
     """The periodic cleanup must keep every slot for which the next leader has to wait."""
     client.hold(b"dropped").store.drop(b"dropped")
-    leader.engine.client_caches.leaders[SHARD]._shrink_at_ns -= SHRINK_EVERY_NS
+    leader.engine.caching.client_caches.leaders[SHARD]._shrink_at_ns -= SHRINK_EVERY_NS
     client.live(1)
     assert {slot_of(b"k")} == cached_slots(leader)
 
@@ -337,7 +337,7 @@ def test_after_a_transfer_only_the_slots_of_silent_clients_wait(nodes, leader, f
     """A write that waited at the old leader goes on waiting at the new one."""
     SteppedCachingClient(leader).hold(b"silent")
     waiting = nodes.put(leader, b"silent")
-    leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
+    leader.engine.core.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
     client.live(2)
     assert (True, MISS, {slot_of(b"silent")}) == (follower.leads(), client.read(b"k"), cached_slots(follower))
     assert 0 == ticks_until(nodes, nodes.put(follower, b"k"))
@@ -346,9 +346,9 @@ def test_after_a_transfer_only_the_slots_of_silent_clients_wait(nodes, leader, f
 
 def test_a_transfer_takes_no_longer_if_all_clients_respond(leader, follower, client) -> None:
     """It needs no tick, and the new leader has no gate."""
-    leader.engine.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
+    leader.engine.core.leader_transfers.transfer(leader.replica(), follower.replica().replica_id)
     client.step()
-    assert (True, {}) == (follower.leads(), follower.engine.client_caches.leaders)
+    assert (True, {}) == (follower.leads(), follower.engine.caching.client_caches.leaders)
 
 
 def test_nothing_is_left_when_the_last_client_has_gone(nodes, leader, client) -> None:
@@ -357,7 +357,7 @@ def test_nothing_is_left_when_the_last_client_has_gone(nodes, leader, client) ->
     client.step()
     client.handler.half_close()
     nodes.tick(2)
-    hub, replica = leader.engine.client_caches, leader.replica()
+    hub, replica = leader.engine.caching.client_caches, leader.replica()
     assert ({}, {}, set(), None) == (hub.clients, hub.leaders, cached_slots(leader), replica.writes._key_gate)
     assert (0, 0, 0, 1) == (hub.totals.copies, hub.totals.fetches, hub.totals.unsent_bytes, replica.machine.revision)
 

@@ -22,7 +22,7 @@ def test_one_user_cannot_take_all_places_copies_or_send_buffers() -> None:
         node.nodes.run()
     for each in clients:
         each.ask(*[b"%d" % number for number in range(10)])
-    totals = node.engine.client_caches.totals
+    totals = node.engine.caching.client_caches.totals
     assert (44, 173, 28) == (totals.clients, totals.copies, totals.unsent_bytes >> 20)
     SteppedCachingClient(node, login=polite, authorizer=auth.authorizer).hold(b"large")
 
@@ -33,14 +33,17 @@ def test_fetches_that_were_dropped_again_count_against_their_client() -> None:
     node = InProcessCluster(1).lead()
     configure(node, client_cache_copies_max=40)
     SteppedCachingClient(node).request(*[CacheRequest(delegation=1, shard=1, dropped=[b"k"], fetch=[b"k"])] * 50)
-    assert 10 == node.engine.client_caches.totals.fetches
+    assert 10 == node.engine.caching.client_caches.totals.fetches
 
 
 @pytest.mark.slow
 def test_a_write_of_very_many_copies_ends_their_delegations_and_they_are_freed_in_steps() -> None:
     """That bounds the work of one event-loop iteration."""
     node, keys = InProcessCluster(1).lead(), [b"{t}%d" % number for number in range(1000)]
-    clients, totals = [SteppedCachingClient(node).hold(*keys) for _ in range(10)], node.engine.client_caches.totals
+    clients, totals = (
+        [SteppedCachingClient(node).hold(*keys) for _ in range(10)],
+        node.engine.caching.client_caches.totals,
+    )
     write = node.nodes.ask(node, PutMany(keys, keys), shard=SHARD)
     for each in clients:
         each.receive()
@@ -70,8 +73,8 @@ def test_a_refused_record_of_the_slots_is_not_proposed_again_in_a_busy_loop() ->
     leader = nodes.lead()
     client, target = SteppedCachingClient(leader).hold(b"k"), next(node for node in nodes if node is not leader)
     nodes.isolate(target)
-    leader.engine.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
+    leader.engine.core.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
     nodes.tick(3)
     client.step()
-    leader.engine.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
+    leader.engine.core.leader_transfers.transfer(leader.replica(), target.replica().replica_id)
     assert not all(leader.scheduler.step() for _ in range(100))

@@ -74,7 +74,7 @@ def test_a_namespace_gets_no_new_copies_while_its_flush_waits(monkeypatch: pytes
     leader = nodes.lead()
     stopped, late = SteppedCachingClient(leader, "redis-0").hold(b"k"), SteppedCachingClient(leader, "redis-0")
     # The shard gets the flush from the quota allocator, while its node still maps the name to the old number.
-    monkeypatch.setattr(leader.engine.metadata_cache, "adopt", lambda document: None)
+    monkeypatch.setattr(leader.engine.topology.metadata_cache, "adopt", lambda document: None)
     wire.send("FLUSHDB")
     servers.until(lambda: bool(stopped.unread))
     late.ask(b"k")
@@ -252,7 +252,7 @@ def test_a_user_gets_copies_only_of_what_it_may_read_and_loses_them_with_the_rig
     assert client.read(b"a") is None
     auth.set_roles("ada", prefix_role(b"b"), CACHING)
     client.step()
-    assert (MISS, 0) == (client.read(b"a"), node.engine.client_caches.totals.copies)
+    assert (MISS, 0) == (client.read(b"a"), node.engine.caching.client_caches.totals.copies)
 
 
 def test_a_reader_needs_the_privilege_to_cache_and_loses_its_copies_with_it(node: InProcessNode) -> None:
@@ -264,7 +264,7 @@ def test_a_reader_needs_the_privilege_to_cache_and_loses_its_copies_with_it(node
     client = SteppedCachingClient(node, login=login, authorizer=auth.authorizer).hold(b"k")
     auth.set_roles("ada", "readonly")
     client.step()
-    assert (MISS, 0) == (client.read(b"k"), node.engine.client_caches.totals.copies)
+    assert (MISS, 0) == (client.read(b"k"), node.engine.caching.client_caches.totals.copies)
 
 
 def test_a_removed_user_can_still_give_its_copies_back(node: InProcessNode) -> None:
@@ -275,7 +275,7 @@ def test_a_removed_user_can_still_give_its_copies_back(node: InProcessNode) -> N
     ).hold(b"k")
     auth.change(lambda table: table.without_user("ada"))
     client.step()
-    assert (MISS, 0) == (client.read(b"k"), node.engine.client_caches.totals.copies)
+    assert (MISS, 0) == (client.read(b"k"), node.engine.caching.client_caches.totals.copies)
 
 
 def test_a_removed_user_gets_no_more_time(node: InProcessNode) -> None:

@@ -263,7 +263,7 @@ def test_power_cut_of_all_nodes_with_torn_sectors_needs_no_operator(count: int) 
             node.scheduler.hold = True
         nodes.put(leader, b"torn", b"x" * 2_000 + bytes(2_000) + b"x" * 2_000)
         for node in nodes:
-            path = node.engine.wal._tail.current.path
+            path = node.engine.log.wal._tail.current.path
             written, synced = node.disk.content(path), node.disk.survivor().content(path)
             assert written != synced
             sectors = [slice(at, at + SECTOR_BYTES) for at in range(0, len(written), SECTOR_BYTES)]
@@ -298,10 +298,10 @@ def test_full_disk_refuses_writes_transfers_leadership_and_comes_back() -> None:
         assert leader.server is not None, leader.fatal_reason
         # What was proposed here and committed by the others is unknown here until it is on this disk, too.
         assert {WriteResult, StorageFull, OutcomeUnknown} >= {type(each.result) for each in asked}
-        assert not leader.engine.leader_transfers.accepts_leadership
+        assert not leader.engine.core.leader_transfers.accepts_leadership
         leader.disk.capacity_bytes = None
         nodes.until(
-            lambda: leader.engine.leader_transfers.accepts_leadership and nodes.caught_up(),
+            lambda: leader.engine.core.leader_transfers.accepts_leadership and nodes.caught_up(),
             "the node to take part again",
         )
         assert "disk_recovered" in leader.observer.names()
@@ -402,7 +402,7 @@ def test_new_replica_waits_for_space() -> None:
     )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Wal, "create", maybe)
-        node.engine.metadata_cache.adopt(
+        node.engine.topology.metadata_cache.adopt(
             replace(
                 metadata,
                 epoch=metadata.epoch + 1,
@@ -463,7 +463,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     stamp = SessionStamp(session.session, 1, 1)
     assert isinstance(nodes.ask(leader, Delete(mine), stamp=stamp).result, WriteResult)
     assert leader.leads()
-    assert leader.engine.leader_transfers.accepts_leadership
+    assert leader.engine.core.leader_transfers.accepts_leadership
     (problem,) = [p for p in administer(nodes, leader.administration.cluster()).problems if "rejects" in p]
     assert "storage.shard_bytes_max" in problem
     taken[SHARD] = 860
@@ -501,7 +501,7 @@ def test_disk_below_its_floor_lets_the_metadata_through() -> None:
     responses[node.node].findings.problems = {"a certificate has expired": "certificate_expired"}
     assert not cluster_info(node.engine.metadata, responses).healthy
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(lambda metadata: metadata, outcomes.append)
+    node.engine.topology.replicated_metadata.update(lambda metadata: metadata, outcomes.append)
     nodes.run()
     assert 1 == len(outcomes)
     assert not isinstance(outcomes[0], StorageFull)
@@ -519,7 +519,9 @@ def test_leadership_stays_where_every_disk_is_low() -> None:
         assert isinstance(nodes.put(leader, b"k", b"v").result, WriteResult)
         for node in nodes:
             node.disk_free = 0
-        nodes.until(lambda: all(node.engine.space_guard.write_refusal for node in nodes), "every node to refuse writes")
+        nodes.until(
+            lambda: all(node.engine.core.space_guard.write_refusal for node in nodes), "every node to refuse writes"
+        )
         nodes.tick(10)
         before = {node.node: node.replica().raft.term for node in nodes}
         nodes.tick(50)
@@ -558,7 +560,7 @@ def test_the_next_segment_is_created_without_waiting_for_a_tick() -> None:
     """A log that fills several segments between two ticks has a spare one after each write."""
     nodes = InProcessCluster(1, segment_bytes=64 << 10)
     leader = nodes.lead()
-    wal = leader.engine.wal
+    wal = leader.engine.log.wal
     created = wal.stats.segments_created
     for number in range(30):
         assert isinstance(nodes.put(leader, b"k%d" % number, b"x" * 8000).result, WriteResult)

@@ -60,7 +60,7 @@ def key_of(node: InProcessNode, shard: ShardId) -> bytes:
 
 def checkpoint(nodes: InProcessCluster, node: InProcessNode, shard: ShardId = SHARD) -> Index:
     """Takes a checkpoint of the replica now, and returns its index."""
-    node.engine.checkpointer.begin(node.replica(shard))
+    node.engine.storage.checkpointer.begin(node.replica(shard))
     nodes.run()
     newest = node.replica(shard).log.snapshot()
     assert newest is not None
@@ -285,7 +285,7 @@ def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints(
     nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.put(node, b"k")
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     node.engine.lifecycle.rebuild(node.replica(), "an LMDB error")
     nodes.lead()
     nodes.put(node, b"k2")
@@ -367,7 +367,7 @@ def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_rem
     for start in nodes.held_snapshots:
         start()
     nodes.run()
-    assert not leader.engine.snapshots._outgoing
+    assert not leader.engine.storage.snapshots._outgoing
     assert not [path for path in victim.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 
@@ -379,7 +379,7 @@ def strike_off(node: InProcessNode) -> None:
     metadata = node.engine.metadata
     shard = metadata.shards[SHARD]
     without = replace(shard, replicas=tuple(r for r in shard.replicas if r.node != node.node))
-    node.engine.metadata_cache.adopt(
+    node.engine.topology.metadata_cache.adopt(
         replace(metadata, epoch=metadata.epoch + 1, shards=metadata.shards | {SHARD: without})
     )
 
@@ -427,7 +427,7 @@ def test_next_replica_comes_when_the_one_before_is_gone() -> None:
         shard.replicas[0], replica=ReplicaId(metadata.next_replica), node=node.node, membership="learner"
     )
     listed = replace(shard, replicas=(*shard.replicas, newcomer))
-    node.engine.metadata_cache.adopt(
+    node.engine.topology.metadata_cache.adopt(
         replace(
             metadata,
             epoch=metadata.epoch + 1,
@@ -449,9 +449,9 @@ def test_replica_that_the_metadata_no_longer_lists_is_destroyed_for_good() -> No
     leave(nodes, node)
     nodes.run()
     assert node.engine.local(SHARD) is None
-    assert replica_id in node.engine.wal.removed()
+    assert replica_id in node.engine.log.wal.removed()
     assert not [path for path in node.disk._visible if path.startswith(f"data/replicas/{replica_id}")]
-    node.engine.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
+    node.engine.topology.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
     nodes.run()
     assert node.engine.local(SHARD) is None
 
@@ -467,10 +467,10 @@ def test_metadata_that_is_older_than_a_replica_does_not_destroy_it() -> None:
         shards={s: replace(d, replicas=()) for s, d in node.engine.metadata.shards.items()},
         next_replica=1,
     )
-    node.engine.metadata_cache.adopt(old)
+    node.engine.topology.metadata_cache.adopt(old)
     nodes.run()
     assert node.engine.local(SHARD) is not None
-    assert set() == node.engine.wal.removed()
+    assert set() == node.engine.log.wal.removed()
 
 
 @pytest.mark.slow
@@ -485,12 +485,12 @@ def test_metadata_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
     shard = old.shards[SHARD]
     joining = ReplicaMetadata(newcomer, node.node, "joining")
     newer = replace(old, epoch=old.epoch + 1, next_replica=100)
-    node.engine.metadata_cache.adopt(newer.with_shard(replace(shard, replicas=(*shard.replicas, joining))))
+    node.engine.topology.metadata_cache.adopt(newer.with_shard(replace(shard, replicas=(*shard.replicas, joining))))
     nodes.run()
     assert newcomer == node.replica().replica_id
-    node.engine.metadata_cache.adopt(replace(old, epoch=old.epoch + 2))
+    node.engine.topology.metadata_cache.adopt(replace(old, epoch=old.epoch + 2))
     nodes.tick(30)
-    assert set() == node.engine.wal.removed()
+    assert set() == node.engine.log.wal.removed()
 
 
 def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
@@ -500,7 +500,7 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     metadata = node.engine.metadata
     lost = ReplicaMetadata(ReplicaId(metadata.next_replica), NodeId(node.node), "voter")
     shard = replace(metadata.shards[SHARD], shard=SECOND, ranges=(), replicas=(lost,))
-    node.engine.metadata_cache.adopt(
+    node.engine.topology.metadata_cache.adopt(
         replace(
             metadata,
             epoch=metadata.epoch + 1,
@@ -510,10 +510,10 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     )
     nodes.run()
     assert node.engine.local(SECOND) is None
-    assert lost.replica not in node.engine.wal.replicas()
+    assert lost.replica not in node.engine.log.wal.replicas()
     assert "was a voter here" in node.engine.lifecycle.absent[lost.replica].reason
     # Once it is replaced nothing of it is left.
-    node.engine.metadata_cache.adopt(
+    node.engine.topology.metadata_cache.adopt(
         replace(metadata, epoch=metadata.epoch + 2, next_replica=metadata.next_replica + 1)
     )
     nodes.run()
@@ -565,7 +565,7 @@ def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
             lambda node=node, expected=expected: node.engine.metadata == expected,  # type: ignore[misc]
             "the directory to be there again",
         )
-        nodes.until(lambda node=node: not node.engine.metadata_cache.in_doubt, "the catalog to confirm it")
+        nodes.until(lambda node=node: not node.engine.topology.metadata_cache.in_doubt, "the catalog to confirm it")
         node.crash()
         node.start()
         assert "metadata_lost" not in node.observer.names()

@@ -57,7 +57,7 @@ def rebuild(nodes: InProcessCluster, node: InProcessNode) -> None:
 
 
 def compact(nodes: InProcessCluster, node: InProcessNode) -> None:
-    node.engine.compactor.request(node.replica())
+    node.engine.storage.compactor.request(node.replica())
     nodes.until(lambda: "state_compacted" in node.observer.names(), "the compaction")
 
 

@@ -28,7 +28,7 @@ def cluster() -> tuple[InProcessCluster, InProcessNode, InProcessNode, InProcess
         if full.engine.log.full_reason:
             return nodes, leader, other, full
         assert isinstance(nodes.put(leader, b"k%d" % number, b"v" * 4000).result, WriteResult)
-        if full.engine.wal.wants_spare:
+        if full.engine.log.wal.wants_spare:
             nodes.tick()
     raise AssertionError("the log takes everything")
 
@@ -182,9 +182,9 @@ def test_state_is_not_stored_where_it_would_be_lost() -> None:
     nodes.ask(node, Delete(b"before"))
     nodes.tick(30)
     assert replica.machine.write_back.unstored_bytes
-    node.engine.checkpointer.request(replica)
+    node.engine.storage.checkpointer.request(replica)
     nodes.tick()
-    assert not node.engine.checkpointer.running
+    assert not node.engine.storage.checkpointer.running
     node.disk_free = 1 << 40
     nodes.tick(30)
     assert not replica.machine.write_back.unstored_bytes

@@ -167,7 +167,7 @@ def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
     """
     nodes, leader, (reader, cut_off) = quiesced_group()
     stay_quiesced(nodes, 2 * TIMEOUT_TICKS)
-    assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * NS_PER_MS for node in nodes)
+    assert all(node.engine.core.watches.histories.age_ns(SHARD) <= 200 * NS_PER_MS for node in nodes)
     for _ in range(3 * TIMEOUT_TICKS):
         assert age_ms(nodes, reader) <= 200
         nodes.tick()
@@ -240,7 +240,7 @@ def test_a_quiesced_replica_whose_disk_hangs_takes_no_leadership(monkeypatch: py
     term = leader.replica().raft.term
     monkeypatch.setattr(hung.engine.log.latency, "_hang_ns", 0)
     nodes.tick()
-    leader.engine.leader_transfers.transfer(leader.replica(), hung.replica().replica_id)
+    leader.engine.core.leader_transfers.transfer(leader.replica(), hung.replica().replica_id)
     nodes.run()
     assert term == hung.replica().raft.term
 
@@ -353,7 +353,7 @@ def test_a_leader_unquiesces_when_the_metadata_changes_its_shard() -> None:
     nodes, leader, _ = quiesced_group()
     shard = leader.engine.metadata.shards[SHARD]
     changed = replace(shard, replicas=shard.replicas[::-1])
-    leader.engine.replicated_metadata.update(lambda metadata: metadata.with_shard(changed), lambda _: None)
+    leader.engine.topology.replicated_metadata.update(lambda metadata: metadata.with_shard(changed), lambda _: None)
     nodes.run()
     nodes.tick()
     assert not leader.replica().is_quiesced

@@ -300,6 +300,6 @@ def test_a_full_disk_is_noticed_within_a_tick() -> None:
     for _ in range(2):
         node.disk_free = SETTINGS.storage.disk_free_bytes_min - 1
         nodes.tick()
-        assert node.engine.space_guard.write_refusal
+        assert node.engine.core.space_guard.write_refusal
         node.disk_free = PLENTY
-        nodes.until(lambda: not node.engine.space_guard.write_refusal, "writes to resume")
+        nodes.until(lambda: not node.engine.core.space_guard.write_refusal, "writes to resume")

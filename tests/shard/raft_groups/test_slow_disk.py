@@ -116,7 +116,7 @@ def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
     nodes.put(leader, b"k")
 
     def transferred() -> bool:
-        leader.engine.leader_transfers.drain()
+        leader.engine.core.leader_transfers.drain()
         return drained.leads()
 
     nodes.until(transferred, "the drained voter to lead", ticks=2 * SETTINGS.raft.election_timeout_ticks)
@@ -211,12 +211,12 @@ def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
     nodes, leader = cluster()
     node = next(node for node in nodes if node is not leader)
     nodes.tick(30)
-    _, saves = node.engine.wal.durable()
+    _, saves = node.engine.log.wal.durable()
     nodes.tick(10)
-    assert saves == node.engine.wal.durable()[1], "it rests"
+    assert saves == node.engine.log.wal.durable()[1], "it rests"
     node.engine.log.latency._mean_ns = 100 * SLOW_NS
     nodes.tick(10)
-    assert saves + 1 == node.engine.wal.durable()[1]
+    assert saves + 1 == node.engine.log.wal.durable()[1]
 
 
 @pytest.mark.slow
@@ -233,6 +233,6 @@ def test_a_draining_leader_avoids_a_follower_that_still_applies_its_log(
     for _ in range(12):
         nodes.put(nodes[1], b"k")
         nodes.tick()
-    nodes[1].engine.leader_transfers.drain()
+    nodes[1].engine.core.leader_transfers.drain()
     nodes.run()
     assert nodes[current].leads()

@@ -24,7 +24,7 @@ ADA, BOB = user_author("ada"), user_author("bob")
 
 def change(node: InProcessNode, author: ChangeAuthor, completed: list[object]) -> None:
     """Starts a change, which appends its author or its error to `completed`."""
-    node.engine.replicated_metadata.update(
+    node.engine.topology.replicated_metadata.update(
         lambda metadata: replace(metadata, next_replica=metadata.next_replica + 1),
         lambda outcome: completed.append(author if isinstance(outcome, ClusterMetadata) else outcome),
         author=author,
@@ -37,7 +37,7 @@ def test_administrators_go_first_and_users_take_turns() -> None:
     node = nodes.lead(CATALOG)
     for author in [*[ADA] * 12, BOB, ADMINISTRATORS]:
         change(node, author, completed)
-    node.engine.replicated_metadata.read(lambda _: completed.append("read"))
+    node.engine.topology.replicated_metadata.read(lambda _: completed.append("read"))
     nodes.run()
     assert ["read", ADA, ADMINISTRATORS, ADA, BOB, *[ADA] * 10] == completed
 

@@ -131,7 +131,7 @@ def test_many_changes_that_end_together_are_recorded_together() -> None:
         return metadata
 
     begun: list[ClusterMetadata | RaftCacheError] = []
-    nodes[1].engine.replicated_metadata.update(begin, begun.append)
+    nodes[1].engine.topology.replicated_metadata.update(begin, begun.append)
     nodes.until(lambda: bool(begun), "the changes to begin")
     assert isinstance(begun[0], ClusterMetadata), begun
     nodes.until(lambda: all(done(nodes, shard) for shard in shards), "all changes to end")
@@ -150,7 +150,7 @@ def test_blank_learner_is_not_promoted() -> None:
     leader = nodes.lead()
     assert {1, 2, 3} == voters(leader)
     assert 1 == len(leader.replica().raft.configuration.learners)
-    assert "first snapshot" in leader.engine.reconciler.waiting_for[SHARD]
+    assert "first snapshot" in leader.engine.topology.reconciler.waiting_for[SHARD]
     # Asked for by name, too, it waits.
     change(nodes, nodes[1], "add", nodes[4])
     nodes.tick(10)
@@ -348,12 +348,12 @@ def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     # The leader does not look at changes for now.
-    leader.engine.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
+    leader.engine.topology.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
     change(nodes, leader, "add", nodes[4])
     incoming = leader.engine.metadata.shards[SHARD].change
     assert incoming is not None
     change(nodes, leader, "remove", nodes[4])
-    del leader.engine.reconciler._reconcile_shards
+    del leader.engine.topology.reconciler._reconcile_shards
     nodes.until(lambda: done(nodes), "the change to be given up")
     metadata = leader.engine.metadata
     assert {1, 2, 3} == {placed.node for placed in metadata.shards[SHARD].replicas}
@@ -368,13 +368,13 @@ def test_cancelling_too_late_finishes_the_change() -> None:
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     change(nodes, leader, "move", nodes[3], nodes[4])
-    record, leader.engine.reconciler._write_metadata_updates = (
-        leader.engine.reconciler._write_metadata_updates,
+    record, leader.engine.topology.reconciler._write_metadata_updates = (
+        leader.engine.topology.reconciler._write_metadata_updates,
         lambda *_: None,
     )  # type: ignore[method-assign]
     nodes.until(lambda: {1, 2, 4} == voters(leader), "the newcomer to vote")
     change(nodes, leader, "remove", nodes[4])
-    leader.engine.reconciler._write_metadata_updates = record  # type: ignore[method-assign]
+    leader.engine.topology.reconciler._write_metadata_updates = record  # type: ignore[method-assign]
     nodes.until(lambda: done(nodes), "the end of the change")
     assert {1, 2, 4} == voters(nodes.lead())
     assert {1, 2, 4} == {placed.node for placed in leader.engine.metadata.shards[SHARD].replicas}
@@ -390,20 +390,20 @@ def test_leader_with_old_metadata_begins_nothing() -> None:
     old, successor = nodes[4], nodes[5]
     assert {3, 4, 5} == voters(nodes.make_leader(old, shard), shard)
     for node in (old, successor):
-        node.engine.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
+        node.engine.topology.reconciler._reconcile_shards = lambda act: False  # type: ignore[method-assign]
     change(nodes, nodes[1], "move", nodes[3], nodes[6], shard)
     nodes.until(lambda: old.engine.metadata.shards[shard].change is not None, "the order")
     nodes.hold_calls = lambda call: (
         call.target == old.node or (call.origin is old and call.kind == PULL_METADATA.number)
     )
     change(nodes, nodes[1], "remove", nodes[6], shard=shard)
-    del successor.engine.reconciler._reconcile_shards
+    del successor.engine.topology.reconciler._reconcile_shards
     nodes.make_leader(successor, shard)
     nodes.until(lambda: settled(nodes, nodes[1], shard), "the cancel")
     nodes.make_leader(old, shard)
     assert old.engine.metadata.shards[shard].change is not None, "it knows nothing of that"
     index = old.replica(shard).raft.configuration_index
-    del old.engine.reconciler._reconcile_shards
+    del old.engine.topology.reconciler._reconcile_shards
     nodes.tick(10)
     assert old.leads(shard)
     assert index == old.replica(shard).raft.configuration_index
@@ -422,7 +422,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     leader.engine.ready_queue.add(leader.replica())
     nodes.run()
     assert {1, 2} == voters(leader)
-    nodes.until(lambda: bool(leader.engine.reconciler.disagreements), "the leader to notice")
+    nodes.until(lambda: bool(leader.engine.topology.reconciler.disagreements), "the leader to notice")
     assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     assert any("members that differ from the cluster metadata" in problem for problem in info.problems), info.problems
@@ -440,7 +440,7 @@ def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_l
     paused = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
     raft, spec = paused.replica().raft, ReplicaChangeSpec(SHARD, "move", nodes[3].node, nodes[4].node)
-    nodes[2].engine.replicated_metadata.update(
+    nodes[2].engine.topology.replicated_metadata.update(
         partial(submit_job, spec=spec, origin=OPERATOR, now_ms=0), lambda _: None
     )
     if knows_learner:
@@ -495,7 +495,9 @@ def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() ->
     stray = ReplicaId(metadata.next_replica)
     nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
-    leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
+    leader.engine.topology.replicated_metadata.update(
+        lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append
+    )
     leader.replica().raft.propose_configuration(ConfigurationChange(add_learners=(stray,)))
     leader.engine.ready_queue.add(leader.replica())
     nodes.tick(10)
@@ -519,9 +521,9 @@ def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytes
     """A new leader repairs no membership until its first entry is committed."""
     leader = InProcessCluster(3).lead()
     shard = ShardMetadata(SHARD, (), ())
-    found = [leader.engine.reconciler._next_step(leader.replica(), shard)]
+    found = [leader.engine.topology.reconciler._next_step(leader.replica(), shard)]
     monkeypatch.setattr(Raft, "committed_in_own_term", lambda raft: False)
-    found.append(leader.engine.reconciler._next_step(leader.replica(), shard))
+    found.append(leader.engine.topology.reconciler._next_step(leader.replica(), shard))
     assert [True, False] == [step is not None for step in found]
 
 
@@ -612,7 +614,7 @@ def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
     nodes.isolate(nodes[4])
     for number in range(12):
         outcomes: list[object] = []
-        nodes[1].engine.replicated_metadata.update(
+        nodes[1].engine.topology.replicated_metadata.update(
             lambda d, n=number: replace(d, session_limits=d.session_limits | {"sessions_max": n + 1}),  # type: ignore[misc]
             outcomes.append,
         )
@@ -629,7 +631,9 @@ def test_lost_push_is_made_up_for_by_asking() -> None:
     nodes.hold_calls = lambda call: call.kind == PUSH_METADATA.number
     leader = nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
-    leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
+    leader.engine.topology.replicated_metadata.update(
+        lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append
+    )
     nodes.until(
         lambda: len({node.engine.metadata.epoch for node in nodes}) == 1, "all to know", ticks=5 * PULL_EVERY_TICKS
     )
@@ -649,7 +653,7 @@ def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
         node.server.env.rpc.on_request(
             NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), responses.append
         )
-        node.engine.replicated_metadata._on_pulled(changes)
+        node.engine.topology.replicated_metadata._on_pulled(changes)
     for payload in (b"", b"\xc1", b"\1" * 9):
         node.server.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, responses.append)
     assert 9 == len(responses)
@@ -683,7 +687,7 @@ def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
         made.append(metadata.epoch)
         return replace(metadata, next_replica=before + 1)
 
-    asking.engine.replicated_metadata.update(once, outcomes.append)
+    asking.engine.topology.replicated_metadata.update(once, outcomes.append)
     nodes.until(lambda: bool(outcomes), "the outcome", ticks=300)
     assert isinstance(outcomes[0], ClusterMetadata), outcomes
     assert before + 1 == outcomes[0].next_replica
@@ -699,7 +703,7 @@ def test_change_of_the_metadata_in_a_newer_format_is_an_error_and_no_crash() -> 
     newer = replace(node.engine.metadata, feature_level=NEWEST + 1)
     nodes.ask(node, Put(METADATA_KEY, newer.encode(), namespace=SYSTEM_NAMESPACE), shard=CATALOG)
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(lambda d: d, outcomes.append)
+    node.engine.topology.replicated_metadata.update(lambda d: d, outcomes.append)
     nodes.tick(2)
     assert isinstance(outcomes[0], UnsupportedVersion)
     assert isinstance(nodes.put(node, b"k").result, WriteResult)
@@ -718,7 +722,7 @@ def test_change_that_is_cleared_twice_is_cleared_once() -> None:
     clear = partial(with_change_finished, shard_id=SHARD, change=old, members=leader.replica().raft.configuration)
     for node in (nodes[1], nodes[2]):
         for _ in range(2):
-            node.engine.reconciler._execute(node.replica(), UpdateMetadataStep(clear, ""))
+            node.engine.topology.reconciler._execute(node.replica(), UpdateMetadataStep(clear, ""))
     nodes.tick(5)
     assert epoch == leader.engine.metadata.epoch
 
@@ -797,7 +801,7 @@ def test_failed_transfer_to_the_preferred_node_is_retried_only_after_a_while(mon
     away = others(nodes, preferred(nodes))[0]
     nodes.make_leader(away)
     attempts: list[object] = []
-    monkeypatch.setattr(away.engine.leader_transfers, "transfer", lambda replica, to, reason: attempts.append(to))
+    monkeypatch.setattr(away.engine.core.leader_transfers, "transfer", lambda replica, to, reason: attempts.append(to))
     nodes.tick(3 * LEAD_NS_MIN // nodes.settings.raft.tick_ns)
     assert 2 <= len(attempts) <= 3
 
@@ -811,7 +815,7 @@ def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None
     away = others(nodes, preferred_node)[0]
     nodes.make_leader(away)
     if reason == "draining":
-        preferred_node.engine.leader_transfers.draining = True
+        preferred_node.engine.core.leader_transfers.draining = True
     else:
         preferred_node.disk_free = 0
         nodes.tick(10)
@@ -820,7 +824,7 @@ def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None
     assert away.leads()
     assert changes == away.replica().election.leader_changes
     # When the node has recovered, the leadership returns to it.
-    preferred_node.engine.leader_transfers.draining = False
+    preferred_node.engine.core.leader_transfers.draining = False
     preferred_node.disk_free = 1 << 40
     nodes.until(preferred_node.leads, "the leadership to go home", ticks=4 * LEAD_NS_MIN // nodes.settings.raft.tick_ns)
 
@@ -832,11 +836,11 @@ def test_drained_node_leads_nothing_within_a_few_ticks_and_nobody_is_refused() -
     node = nodes[1]
     for shard in (CATALOG, SHARD, ShardId(2)):
         nodes.make_leader(node, shard)
-    assert 3 == node.engine.leader_transfers.drain()
+    assert 3 == node.engine.core.leader_transfers.drain()
     asked = [nodes.put(node, b"k%d" % number, run=False) for number in range(20)]
     nodes.run()
     nodes.tick(3)
-    assert 0 == node.engine.leader_transfers.drain()
+    assert 0 == node.engine.core.leader_transfers.drain()
     assert all(isinstance(each.result, WriteResult) for each in asked), [each.result for each in asked]
 
 
@@ -846,7 +850,7 @@ def test_nodes_that_leave_together_do_not_pass_leaderships_round() -> None:
     nodes.make_leader(nodes[1])
     term = nodes[1].replica().raft.term
     for _ in range(60):
-        left = [nodes[number].engine.leader_transfers.drain() for number in (1, 2, 3)]
+        left = [nodes[number].engine.core.leader_transfers.drain() for number in (1, 2, 3)]
         nodes.run()
     assert [0, 0, 0] == left
     assert max(nodes[number].replica().raft.term for number in (1, 2, 3)) - term <= 3 * DRAINS_MAX
@@ -929,7 +933,7 @@ def test_status_names_a_replica_that_is_not_running() -> None:
     lost = ReplicaMetadata(ReplicaId(metadata.next_replica), NodeId(node.node), "voter")
     shard = replace(metadata.shards[SHARD], shard=ShardId(2), ranges=(), replicas=(lost,))
     shards = metadata.shards | {ShardId(2): shard}
-    node.engine.metadata_cache.adopt(
+    node.engine.topology.metadata_cache.adopt(
         replace(metadata, epoch=metadata.epoch + 1, shards=shards, next_replica=metadata.next_replica + 1)
     )
     nodes.run()

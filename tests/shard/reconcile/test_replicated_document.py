@@ -91,7 +91,9 @@ def test_each_change_is_pushed() -> None:
     leader = nodes.make_leader(nodes[1], CATALOG)
     nodes.hold_calls = lambda call: call.kind == PULL_METADATA.number
     for number in (1, 2):
-        leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
+        leader.engine.topology.replicated_metadata.update(
+            lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None
+        )
         nodes.tick(3)
         assert {1 + number} == {node.engine.metadata.epoch for node in nodes}
 
@@ -114,7 +116,7 @@ def test_new_leader_sends_the_whole_document_only_to_nodes_that_lack_it() -> Non
 def test_change_that_fits_into_no_frame_is_refused() -> None:
     """It is never proposed, so the catalog goes on with the next change."""
     nodes = InProcessCluster(1, frame_bytes_max=128 << 10, entry_bytes_max=32 << 10, append_bytes_max=32 << 10)
-    metadata, outcomes = nodes.lead(CATALOG).engine.replicated_metadata, list[object]()
+    metadata, outcomes = nodes.lead(CATALOG).engine.topology.replicated_metadata, list[object]()
     for size in (50 << 10, 10 << 10):
         metadata.update(partial(replace, session_limits={"x" * size: 1}), outcomes.append)
         nodes.tick(3)
@@ -136,7 +138,7 @@ def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.Monk
 
     monkeypatch.setattr(ReplicatedDocument, "_write", lose)
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(
+    node.engine.topology.replicated_metadata.update(
         lambda d: d if d.next_replica == 99 else replace(d, next_replica=99), outcomes.append
     )
     nodes.tick(3)

@@ -29,7 +29,7 @@ def test_pass_continues_at_once_in_the_next_checkpoint(monkeypatch: pytest.Monke
     nodes, node = one_node()
     attempts, outcomes = list[OnDone](), list[RaftCacheError | None]()
     monkeypatch.setattr(node.replica().state.verification, "resume", lambda done, **_: attempts.append(done))
-    node.engine.checkpoint_verifier.verify(node.replica(), outcomes.append)
+    node.engine.repair.checkpoint_verifier.verify(node.replica(), outcomes.append)
     monkeypatch.undo()
     attempts[0](CheckpointReplaced("the checkpoint was overwritten"))
     nodes.run()
@@ -55,7 +55,7 @@ def test_pass_ends_although_no_checkpoint_lasts_for_one_part(monkeypatch: pytest
     if is_full:
         node.disk_free = SETTINGS.storage.disk_free_bytes_min - 1
         nodes.tick(10)
-    node.engine.checkpoint_verifier.verify(node.replica(), outcomes.append)
+    node.engine.repair.checkpoint_verifier.verify(node.replica(), outcomes.append)
     nodes.until(lambda: bool(outcomes), "the end of the pass")
     assert ((1, CheckpointReplaced) if is_full else (2, Corruption)) == (len(attempts), type(outcomes[0]))
 
@@ -66,7 +66,7 @@ def test_damage_is_found_again_if_its_repair_could_not_run(monkeypatch: pytest.M
     outcomes = list[RaftCacheError | None]()
     damage_checkpoint(node)
     monkeypatch.setattr(node.replica().state.verification, "begin_live", partial(fail, node))
-    node.engine.checkpoint_verifier.verify(node.replica(), outcomes.append)
+    node.engine.repair.checkpoint_verifier.verify(node.replica(), outcomes.append)
     nodes.run()
     assert [Corruption] == [type(outcome) for outcome in outcomes]
     monkeypatch.undo()
@@ -79,5 +79,5 @@ def test_replica_that_cannot_be_verified_holds_up_no_other(monkeypatch: pytest.M
     first, second = sorted(node.engine.registry.replicas.values(), key=lambda each: each.replica_id)
     monkeypatch.setattr(first.state.verification, "resume", partial(fail, node))
     for replica in (first, second):
-        node.engine.checkpoint_verifier.verify(replica, lambda outcome: None)
+        node.engine.repair.checkpoint_verifier.verify(replica, lambda outcome: None)
     nodes.until(lambda: second.state.verification.progress is None, "the other verification", 2 * RETRY_TICKS)

@@ -162,7 +162,9 @@ def test_verification_waits_for_space_on_the_disk() -> None:
     followers[0].crash()
     machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
     followers[1].disk_free = 0
-    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(
+        lambda: bool(leader.engine.repair.consistency_check.undecided), "the difference to be noticed", 2 * ROUND
+    )
     nodes.tick(ROUND)
     followers[1].disk_free = 1 << 40
     nodes.until(lambda: "state_lost" in followers[1].observer.names(), "the damage to be found", 3 * ROUND)
@@ -176,7 +178,9 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: p
     nodes, leader, followers = written()
     followers[0].crash()
     alter(machine_of(followers[1]))
-    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(
+        lambda: bool(leader.engine.repair.consistency_check.undecided), "the difference to be noticed", 2 * ROUND
+    )
     assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     assert 1 == sum("contain different data" in problem for problem in info.problems)
@@ -186,7 +190,9 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: p
     assert [] == [node.node for node in (leader, followers[1]) if "state_lost" in node.observer.names()]
     followers[0].start()
     nodes.until(
-        lambda: nodes.caught_up() and not leader.engine.consistency_check.undecided, "the third to decide", 4 * ROUND
+        lambda: nodes.caught_up() and not leader.engine.repair.consistency_check.undecided,
+        "the third to decide",
+        4 * ROUND,
     )
     assert b"v" == value(nodes, followers[1])
     assert "snapshot_installed" in followers[1].observer.names()
@@ -201,7 +207,7 @@ def test_state_that_differed_does_not_come_back_after_a_restart(power_cut: bool)
     checkpoint(nodes, wrong)
     replica = wrong.replica()
     verdict = DivergenceVerdict(SHARD, replica.replica_id, replica.raft.applied, certain=True)
-    wrong.engine.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
+    wrong.engine.repair.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
     (wrong.crash if power_cut else wrong.kill)()
     wrong.start()
     assert wrong.replica().has_lost_state
@@ -218,9 +224,9 @@ def test_verdict_of_a_former_leader_is_ignored() -> None:
     nodes, leader, (replaced, other) = written()
     replica = replaced.replica()
     verdict = DivergenceVerdict(SHARD, replica.replica_id, replica.raft.applied, certain=True)
-    replaced.engine.consistency_check.on_verdict(other.node, verdict, lambda _: None)
+    replaced.engine.repair.consistency_check.on_verdict(other.node, verdict, lambda _: None)
     assert not replica.stopped
-    replaced.engine.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
+    replaced.engine.repair.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
     assert replica.rebuilding
     nodes.until(nodes.caught_up, "the new state")
 
@@ -246,7 +252,9 @@ def test_no_response_is_no_agreement(with_error: bool, monkeypatch: pytest.Monke
     assert not agreed()
     alter(machine_of(followers[1]))
     nodes.put(leader, b"another")
-    nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
+    nodes.until(
+        lambda: bool(leader.engine.repair.consistency_check.undecided), "the difference to be noticed", 2 * ROUND
+    )
 
 
 @pytest.mark.slow
@@ -296,8 +304,8 @@ def test_majority_is_of_all_voters(states: str, expected: bytes | None) -> None:
 def test_leader_that_comes_back_does_not_tell_of_an_old_difference() -> None:
     """A re-elected leader has forgotten the undecided difference that it saw in its earlier term."""
     nodes, leader, followers = written()
-    leader.engine.consistency_check.undecided[SHARD] = [leader.replica().replica_id]
+    leader.engine.repair.consistency_check.undecided[SHARD] = [leader.replica().replica_id]
     nodes.make_leader(followers[0])
     nodes.tick(ROUND)
     nodes.make_leader(leader)
-    assert not leader.engine.consistency_check.undecided
+    assert not leader.engine.repair.consistency_check.undecided

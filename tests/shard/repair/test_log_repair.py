@@ -39,15 +39,15 @@ def damage(node: InProcessNode, number: int, *, cut: bool = False) -> None:
 
 def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
     nodes.until(nodes.caught_up, "all to apply")
-    node.engine.checkpointer.begin(node.replica())
-    nodes.until(lambda: not node.engine.checkpointer.running, "the checkpoint")
+    node.engine.storage.checkpointer.begin(node.replica())
+    nodes.until(lambda: not node.engine.storage.checkpointer.running, "the checkpoint")
 
 
 def scrub(node: InProcessNode) -> None:
-    for check in node.engine.wal.segment_checks():
+    for check in node.engine.log.wal.segment_checks():
         while not check.done:
             check.step(1 << 20)
-        node.engine.log_repair.on_segment_checked(check)
+        node.engine.repair.log_repair.on_segment_checked(check)
 
 
 def problems(nodes: InProcessCluster) -> list[str]:
@@ -235,7 +235,7 @@ def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
     for node in nodes:
         for name in node.disk.listdir(LOG):
             node.disk.unlink(f"{LOG}/{name}")
-        node.engine.wal.repair_hard_state()
+        node.engine.log.wal.repair_hard_state()
     # The second pass finds the spare, in which the log has gone on.
     for _ in range(2):
         for node in nodes:

@@ -195,11 +195,11 @@ def test_verifying_replica_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> Non
     assert "states" in unready(nodes[2])
     assert _sample_replica(nodes[2].replica()).verifying
     # The balancer replaces only stopped replicas, and moves none in a shard whose voters are not all live.
-    assert {} == nodes[2].engine.load_reporter.report().stopped_ms
-    loads = nodes[1].engine.load_reporter.report().led_shards
+    assert {} == nodes[2].engine.topology.load_reporter.report().stopped_ms
+    loads = nodes[1].engine.topology.load_reporter.report().led_shards
     assert [[nodes[1].node, nodes[3].node]] == [load.live_voters for load in loads if load.shard == SHARD]
     with pytest.raises(PreconditionFailed, match="verifying"):
-        nodes[1].engine.leader_transfers.on_transfer_request(TransferLeaderRequest(SHARD, nodes[2].node))
+        nodes[1].engine.core.leader_transfers.on_transfer_request(TransferLeaderRequest(SHARD, nodes[2].node))
     nodes[2].disk.clear_faults()
     nodes.until(lambda: status(nodes).healthy and not unready(nodes[2]), "the verification to end")
     assert "snapshot_installed" not in nodes[2].observer.names()
@@ -221,7 +221,7 @@ def test_retained_bytes_are_a_metric() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     write(nodes, node, b"v")
-    node.engine.flusher.flush(node.replica(), lambda: None)
+    node.engine.storage.flusher.flush(node.replica(), lambda: None)
     nodes.run()
     assert _sample_replica(node.replica()).retained_bytes > 0
     checkpoint(nodes, node)

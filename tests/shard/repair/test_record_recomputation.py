@@ -140,7 +140,7 @@ def test_log_is_read_in_parts_and_the_result_is_dropped_later(monkeypatch: pytes
     nodes = damaged_in_hot_keys()
     assert {b"version 4"} == values_after_repair(nodes)
     nodes.tick(record_recomputation.KEEP_TICKS + 2)
-    assert [{}] * 3 == [node.engine.record_repair._recomputations._by_target for node in nodes]
+    assert [{}] * 3 == [node.engine.repair.record_repair._recomputations._by_target for node in nodes]
 
 
 def test_replica_keeps_its_state_while_its_peers_have_yet_to_find_their_damage() -> None:
@@ -168,7 +168,7 @@ def with_log() -> InProcessCluster:
 def request(node: InProcessNode, offset: int = 0) -> Recomputation | None:
     """Requests the node's state at the end of its log, or `offset` entries from there."""
     replica = node.replica()
-    return node.engine.record_repair._recomputations.request(replica, Index(replica.log.last_index() + offset))
+    return node.engine.repair.record_repair._recomputations.request(replica, Index(replica.log.last_index() + offset))
 
 
 def test_recomputation_covers_an_election_and_the_last_entry(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -158,7 +158,7 @@ def test_entry_that_needs_a_record_without_a_copy_stops_only_its_shard() -> None
     nodes.put(nodes[1], DAMAGED)
     nodes.until(lambda: all(node.replica().has_lost_state for node in nodes), "all replicas to give up", ticks=400)
     assert repr(DEFAULT_PREFIX + DAMAGED) in nodes[1].observer.of("state_lost")[-1]["reason"]
-    assert not any(node.engine.checkpointer.running for node in nodes)
+    assert not any(node.engine.storage.checkpointer.running for node in nodes)
 
 
 @pytest.mark.parametrize("wrong", ["other value", "damaged", "other key"])
@@ -189,7 +189,7 @@ def test_record_that_is_overwritten_comes_from_a_peers_checkpoint(is_known: bool
     release = hold_fetches(nodes)
     waiting = nodes.get(nodes[2], DAMAGED) if is_known else None
     nodes.put(nodes[1], DAMAGED, b"new")
-    nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+    nodes[1].engine.storage.flusher.flush(nodes[1].replica(), lambda: None)
     nodes.tick(3)
     release()
     wait_for_repair(nodes)
@@ -275,7 +275,7 @@ def test_damaged_version_that_only_the_checkpoint_has_is_replaced_by_a_new_check
 def test_damaged_checkpoint_is_replaced_if_the_live_state_is_intact() -> None:
     """The live state has already stored a newer version, and no peer has the old one."""
     nodes = with_damaged_old_version()
-    nodes[2].engine.flusher.flush(nodes[2].replica(), lambda: None)
+    nodes[2].engine.storage.flusher.flush(nodes[2].replica(), lambda: None)
     nodes.run()
     assert not is_checkpoint_intact(nodes[2])
     nodes[2].replica().state.verification.request()
@@ -406,11 +406,11 @@ def test_asking_for_a_lost_record_makes_no_peer_take_checkpoints() -> None:
     for node in nodes:
         damage_record(node, DAMAGED)
     read(nodes, nodes[1])
-    before = [node.engine.checkpointer.checkpoints for node in nodes]
+    before = [node.engine.storage.checkpointer.checkpoints for node in nodes]
     for _ in range(20):
         nodes.put(nodes[1], KEYS[0])
         nodes.tick(RETRY_TICKS)
-    assert before == [node.engine.checkpointer.checkpoints for node in nodes]
+    assert before == [node.engine.storage.checkpointer.checkpoints for node in nodes]
 
 
 def test_waiting_entry_outlasts_a_short_loss_of_the_peers() -> None:
@@ -545,7 +545,7 @@ def test_only_replica_rebuilds_a_record_that_its_log_still_has() -> None:
     """The record was stored after the checkpoint, so the replica returns to that."""
     nodes = filled(1)
     nodes.put(nodes[1], DAMAGED, b"a new value of some length")
-    nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+    nodes[1].engine.storage.flusher.flush(nodes[1].replica(), lambda: None)
     nodes.run()
     damage_record(nodes[1], DAMAGED)
     read(nodes, nodes[1])
@@ -602,7 +602,7 @@ def test_backup_continues_after_the_repair() -> None:
     """The copy is damaged where the live state is not any more, and the client notices only a pause."""
     nodes = filled()
     damage_record(nodes[2], DAMAGED)
-    backups, request = nodes[2].engine.backups, MakeBackupCopyRequest(7, SHARD, 0)
+    backups, request = nodes[2].engine.storage.backups, MakeBackupCopyRequest(7, SHARD, 0)
     nodes.until(lambda: backups.on_make(request).copy > 0, "the copy")
     copy, stream = backups.on_make(request).copy, b""
     nodes.put(nodes[1], KEYS[51], b"new")
@@ -627,7 +627,7 @@ def test_backup_fails_with_the_name_of_a_record_without_a_copy() -> None:
     """It does not wait for longer than a client does."""
     nodes = filled(1)
     damage_record(nodes[1], DAMAGED)
-    backups, request = nodes[1].engine.backups, MakeBackupCopyRequest(7, SHARD, 0)
+    backups, request = nodes[1].engine.storage.backups, MakeBackupCopyRequest(7, SHARD, 0)
     nodes.until(lambda: backups.on_make(request).copy > 0, "the copy")
     reading = ReadBackupCopyRequest(7, SHARD, backups.on_make(request).copy, 0)
     assert b"" == backups.on_read(reading)[0]

@@ -45,7 +45,7 @@ def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[InProcessCluster, InProce
 
 def path_of(node: InProcessNode, file: str) -> str:
     if file.endswith("segment"):
-        return node.engine.wal.segment_checks()[-1 if file == "open segment" else -2]._path
+        return node.engine.log.wal.segment_checks()[-1 if file == "open segment" else -2]._path
     state = node.replica().state
     manifest, mirror = manifest_paths(state.directory)
     return {"manifest": manifest, "mirror": mirror}.get(file, f"data/{file}")
@@ -193,7 +193,7 @@ def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.Monk
     for key in (b"a", b"b", b"c"):
         nodes.put(node, key)
     machine_of(node)._keys.hashes.touch(slot_of(b"a")).low += 1
-    steps, resumed = node.engine.scrub._check_live_records(node.replica()), list[int]()
+    steps, resumed = node.engine.repair.scrub._check_live_records(node.replica()), list[int]()
     for number, schedule in enumerate(steps):
         for suffix in range(3):
             nodes.put(node, b"z%03d%d" % (number, suffix))
@@ -212,8 +212,8 @@ def test_rate_follows_the_size(megabytes: int) -> None:
     for number in range(4 * megabytes):
         nodes.put(node, b"%d" % number, bytes(256 << 10))
     checkpoint(nodes, node)
-    node.engine.scrub._rate.credit_bytes = 0
-    node.engine.scrub._adjust_rate()
+    node.engine.repair.scrub._rate.credit_bytes = 0
+    node.engine.repair.scrub._adjust_rate()
     nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=200)
     finished = node.observer.of("scrub_finished")[0]
     assert (True, True) == (finished["seconds"] >= 10, finished["bytes"] >= 3 * megabytes << 19)
@@ -239,7 +239,7 @@ def test_files_that_go_while_they_are_read_are_no_damage(monkeypatch: pytest.Mon
     # The pauses after verifying a checkpoint would only make the test long.
     monkeypatch.setattr("raftcache.shard.repair.scrub.VERIFIER_BYTES", 0)
     nodes, node = scrubbing(rate := 400_000)
-    scrub = node.engine.scrub
+    scrub = node.engine.repair.scrub
     for _ in range(3):
         nodes.put(node, b"large", bytes(2 * PIECE_BYTES))
         checkpoint(nodes, node)
@@ -270,7 +270,7 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
         return get(key)
 
     monkeypatch.setattr(stored, "get", cold)
-    node.engine.scrub._rate.credit_bytes = 0
+    node.engine.repair.scrub._rate.credit_bytes = 0
     while "scrub_finished" not in node.observer.names():
         faults.append(0)
         nodes.tick()
@@ -280,7 +280,7 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
 
 def test_file_that_was_saved_while_it_was_read_is_no_damage() -> None:
     """A file that the scrub thread suspects is checked again on the event loop, and left alone if it is intact."""
-    assert not InProcessCluster(1).lead().engine.scrub._files.repair("data/metadata.json")
+    assert not InProcessCluster(1).lead().engine.repair.scrub._files.repair("data/metadata.json")
 
 
 def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
@@ -289,7 +289,7 @@ def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
     node = nodes.lead()
     for key in (b"a", b"b", b"c"):
         nodes.put(node, key, bytes(STEP_BYTES // 2))
-    steps = node.engine.scrub._check_live_records(node.replica())
+    steps = node.engine.repair.scrub._check_live_records(node.replica())
     next(steps)
     node.replica().machine = Shard().machine
     assert [] == list(steps)

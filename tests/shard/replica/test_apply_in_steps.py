@@ -82,7 +82,7 @@ def test_replay_keeps_the_bounds_that_serving_kept() -> None:
     node.kill()
     node.start()
     held = [0]
-    histories = node.engine.watches.histories
+    histories = node.engine.core.watches.histories
     machine_of(node).subscribe(lambda *_: held.append(histories.held_bytes))
     nodes.until(lambda: machine_of(node).state_hash == state_hash, "the replay")
     assert HISTORY_BYTES < max(held) < HISTORY_BYTES + 1.5 * TURN_BYTES
@@ -141,7 +141,7 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
     asked = [nodes.ask(node, Append(b"trail", b"x"), run=False) for _ in range(200)]
     next(_ for _ in turns(node) if machine_of(node).mid_entry)
     flushed = []
-    node.engine.flusher.flush(node.replica(), lambda: flushed.append(machine_of(node).write_back.flushed))
+    node.engine.storage.flusher.flush(node.replica(), lambda: flushed.append(machine_of(node).write_back.flushed))
     nodes.run()
     assert [asked[0].reply.index] == [each and each.index for each in flushed]
 
@@ -152,7 +152,7 @@ def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
     nodes, follower = follower_in_mid_entry()
     machine, flushed = machine_of(follower), []
     current = machine.applied_index + 1
-    follower.engine.flusher.flush(follower.replica(), lambda: flushed.append(machine.write_back.flushed))
+    follower.engine.storage.flusher.flush(follower.replica(), lambda: flushed.append(machine.write_back.flushed))
     nodes.run()
     assert [current] == [each and each.index for each in flushed]
 
@@ -179,13 +179,13 @@ def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:
     with paused(follower, lambda: True):
         nodes.isolate(follower)
         nodes.put(leader, b"missed")
-        leader.engine.checkpointer.begin(source)
+        leader.engine.storage.checkpointer.begin(source)
         nodes.run()
         nodes.heal()
         meta = source.log.snapshot()
         assert meta is not None
         message = InstallSnapshot(follower.replica().replica_id, source.replica_id, source.raft.term, meta)
-        leader.engine.snapshots.send(source, message)
+        leader.engine.storage.snapshots.send(source, message)
         nodes.run()
     follower.scheduler.wait()
     nodes.run()

@@ -20,7 +20,7 @@ READERS: dict[str, Callable[[InProcessNode], object]] = {
     "read": lambda node: node.nodes.get(node, b"k"),
     "stale read": lambda node: node.nodes.get(node, b"k", consistency=Consistency.STALE),
     "lock waiter": lambda node: node.nodes.ask(node, ObserveLock(b"lock", wait_ms=1000)),
-    "watcher": lambda node: node.engine.watches.open(WatchFilter(b"", None), Mock()),
+    "watcher": lambda node: node.engine.core.watches.open(WatchFilter(b"", None), Mock()),
 }
 
 
@@ -105,7 +105,7 @@ def test_changing_shard_defers_nothing(follower: InProcessNode) -> None:
 def test_follower_with_deferred_entries_takes_over_without_a_tick(follower: InProcessNode) -> None:
     """A new leader applies what it has deferred, and serves a write at once."""
     nodes = follower.nodes
-    nodes[1].engine.leader_transfers.transfer(nodes[1].replica(), follower.replica().replica_id)
+    nodes[1].engine.core.leader_transfers.transfer(nodes[1].replica(), follower.replica().replica_id)
     nodes.run()
     assert follower.leads()
     assert isinstance(nodes.put(follower, b"k").result, WriteResult)

@@ -97,7 +97,7 @@ def test_leader_that_is_elected_again_waits_for_its_clock_again() -> None:
     assert isinstance(nodes.put(first, b"k").result, WriteResult)
     second = nodes.make_leader(nodes[2])
     nodes.hold_calls = lambda call: call.origin is first
-    second.engine.leader_transfers.transfer(second.replica(), first.replica().replica_id)
+    second.engine.core.leader_transfers.transfer(second.replica(), first.replica().replica_id)
     nodes.until(first.leads, "the transfer")
     put = nodes.put(first, b"k")
     assert [] == put.replies

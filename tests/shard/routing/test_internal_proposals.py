@@ -21,7 +21,7 @@ class Proposals:
             assert number not in self.results, f"two results: {self.results[number]} and {result}"
             self.results[number] = result
 
-        self._node.engine.internal_proposals.propose(SHARD, AbortSplit(number), done)
+        self._node.engine.core.internal_proposals.propose(SHARD, AbortSplit(number), done)
 
 
 def aborted_split_of(node: InProcessNode) -> int:
@@ -84,7 +84,7 @@ def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         before, proposals = aborted_split_of(leader), Proposals(leader)
-        leader.engine.leader_transfers.transfer(leader.replica())
+        leader.engine.core.leader_transfers.transfer(leader.replica())
         proposals.propose(7)
         nodes.until(lambda: bool(proposals.results), "the answer")
         assert isinstance(proposals.results[7], NotLeader)
@@ -118,7 +118,7 @@ def test_who_proposes_again_at_once_stops_no_node() -> None:
     refused = 0
 
     def propose() -> None:
-        follower.engine.internal_proposals.propose(SHARD, AbortSplit(7), again)
+        follower.engine.core.internal_proposals.propose(SHARD, AbortSplit(7), again)
 
     def again(result: Result | RaftCacheError) -> None:
         nonlocal refused

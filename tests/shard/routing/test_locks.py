@@ -138,7 +138,7 @@ def test_a_wait_ends_before_its_deadline(nodes: InProcessCluster) -> None:
 def test_keep_alives_take_no_space_in_the_history(nodes: InProcessCluster) -> None:
     """Keep-alives take no space in the watch history."""
     lease = result_of(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
-    histories = nodes[1].engine.watches.histories
+    histories = nodes[1].engine.core.watches.histories
     held_bytes = histories.held_bytes
     result_of(nodes, nodes[1], KeepAlive(lease))
     assert 0 < held_bytes == histories.held_bytes

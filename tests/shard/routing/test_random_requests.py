@@ -103,7 +103,7 @@ class Run:
                 for node in self.up():
                     for replica in node.engine.replicas.values():
                         if replica.is_leader and not replica.raft.lead_transferee:
-                            node.engine.leader_transfers.transfer(replica)
+                            node.engine.core.leader_transfers.transfer(replica)
                             return
             case 7:
                 share = draw.random()

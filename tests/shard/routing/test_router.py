@@ -154,7 +154,7 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
         new = nodes.lead()
         # The old leader hears of the new one ...
         nodes.heal()
-        for _ in range(new.engine.settings.raft.heartbeat_ticks):
+        for _ in range(new.engine.core.env.settings.raft.heartbeat_ticks):
             new.engine.tick()
         while new.scheduler.step():
             pass
@@ -179,7 +179,7 @@ def test_writes_of_a_stream_keep_their_order_through_a_leader_transfer() -> None
         old = nodes.lead()
         target = others(nodes, old)[0]
         asked = [nodes.put(old, b"k", b"%d" % n, ordered=True, run=False) for n in range(5)]
-        old.engine.leader_transfers.transfer(old.replica(), target.replica().replica_id)
+        old.engine.core.leader_transfers.transfer(old.replica(), target.replica().replica_id)
         asked += [nodes.put(old, b"k", b"%d" % n, ordered=True, run=False) for n in range(5, 10)]
         nodes.until(lambda: all(each.replies for each in asked), "all replies")
         assert target.leads()
@@ -208,7 +208,7 @@ def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership
     submit("u1", ordered=False)
     submit("u2", ordered=False)
     nodes.run()
-    old.engine.leader_transfers.transfer(old.replica(), node.replica().replica_id)
+    old.engine.core.leader_transfers.transfer(old.replica(), node.replica().replica_id)
     nodes.run()
     assert node.leads()
     # A slow sync: the stream's first writes wait in the leader's queue.
@@ -1192,11 +1192,11 @@ def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_metadata_c
         node = nodes.lead()
         metadata = node.engine.metadata
         bare = replace(metadata, shards={s: replace(d, ranges=()) for s, d in metadata.shards.items()})
-        node.engine.metadata_cache.adopt(replace(bare, epoch=metadata.epoch + 1))
+        node.engine.topology.metadata_cache.adopt(replace(bare, epoch=metadata.epoch + 1))
         nodes.run()
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
-        node.engine.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
+        node.engine.topology.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
 
@@ -1217,7 +1217,7 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_metadat
         metadata = node.engine.metadata
         ranges = {old: metadata.shards[new].ranges, new: metadata.shards[old].ranges, ShardId(0): ()}
         shards = {s: replace(d, ranges=ranges[s]) for s, d in metadata.shards.items()}
-        node.engine.metadata_cache.adopt(replace(metadata, shards=shards, epoch=metadata.epoch + 1))
+        node.engine.topology.metadata_cache.adopt(replace(metadata, shards=shards, epoch=metadata.epoch + 1))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
         assert new == asked.reply.shard
@@ -1275,7 +1275,7 @@ def test_write_that_waits_for_a_leader_transfer_has_had_no_effect() -> None:
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         nodes.isolate(leader)
-        leader.engine.leader_transfers.transfer(leader.replica(), others(nodes, leader)[0].replica().replica_id)
+        leader.engine.core.leader_transfers.transfer(leader.replica(), others(nodes, leader)[0].replica().replica_id)
         asked = nodes.put(leader, b"k", timeout_ns=2 * nodes.settings.raft.tick_ns)
         nodes.tick(3)
         assert isinstance(asked.result, DeadlineExpired)

@@ -71,7 +71,7 @@ def test_filling_and_closed_replicas_are_compared_and_rebuilt() -> None:
     rebuild(SHARD, ShardPhase.CLOSED)
     for shard in (SHARD, LOWER, UPPER):
         leader = nodes.lead(shard)
-        leader.engine.consistency_check._begin_round(leader.replica(shard))
+        leader.engine.repair.consistency_check._begin_round(leader.replica(shard))
         nodes.tick(3)
     events = [each for node in nodes for each in node.observer.events]
     assert {SHARD, LOWER, UPPER} <= {fields["shard"] for name, fields in events if name == "replicas_agree"}
@@ -111,7 +111,7 @@ def test_nothing_is_left_of_a_removed_shard() -> None:
         # These ids are unlike any other number.
         return replace(with_setting(metadata, "split.retention", "3s"), next_shard=5000, next_replica=7000)
 
-    nodes[1].engine.replicated_metadata.update(prepare, lambda _: None)
+    nodes[1].engine.topology.replicated_metadata.update(prepare, lambda _: None)
     join(nodes, nodes.add(), nodes[1])
     cache = Cache(nodes, "lru", keys_max=100)
     cache.put([LOW_KEY, HIGH_KEY])
@@ -122,8 +122,8 @@ def test_nothing_is_left_of_a_removed_shard() -> None:
         claim = nodes.ask(node, Lock(HIGH_KEY, 60_000)).result.claim
         nodes.ask(node, ObserveLock(HIGH_KEY, claim, 1000))
     leader = nodes.lead(shard)
-    leader.engine.consistency_check._begin_round(leader.replica(shard))
-    leader.engine.checkpointer.begin(leader.replica(shard))
+    leader.engine.repair.consistency_check._begin_round(leader.replica(shard))
+    leader.engine.storage.checkpointer.begin(leader.replica(shard))
     nodes.tick(3)
     nodes.split(shard, 12_000)
     nodes.until(lambda: not any(node.engine.local(shard) for node in nodes), "the shard to be removed")

@@ -56,7 +56,9 @@ def loaded(keys: int = 20, **options: object) -> SplitCluster:
 
 
 def set_setting(nodes: SplitCluster, name: str, value: str) -> None:
-    nodes[1].engine.replicated_metadata.update(lambda metadata: with_setting(metadata, name, value), lambda _: None)
+    nodes[1].engine.topology.replicated_metadata.update(
+        lambda metadata: with_setting(metadata, name, value), lambda _: None
+    )
     nodes.run()
 
 
@@ -365,7 +367,10 @@ def test_children_open_on_full_disks() -> None:
     nodes.begin_split()
     hold(nodes, is_open)
     for node in nodes:
-        node.engine.space_guard.write_refusal, node.engine.space_guard.refuses_deletes = "the disk is full", True
+        node.engine.core.space_guard.write_refusal, node.engine.core.space_guard.refuses_deletes = (
+            "the disk is full",
+            True,
+        )
     release(nodes)
     assert [GetResult] * 2 == [type(nodes.get(nodes[1], key).result) for key in (LOW_KEY, HIGH_KEY)]
 
@@ -504,7 +509,7 @@ def test_lost_change_costs_the_split_and_no_data() -> None:
     nodes.put(nodes[1], LOW_KEY, b"new")
     tracker = nodes.machine(SHARD).table.split_copy_tracker
     assert tracker is not None
-    for key in tracker.oldest_changed(LAST_STEP_BATCHES * nodes[2].engine.settings.split_batch_bytes):
+    for key in tracker.oldest_changed(LAST_STEP_BATCHES * nodes[2].engine.core.env.settings.split_batch_bytes):
         tracker.on_copied(key)
     release(nodes)
     ended = nodes.end_of(job)

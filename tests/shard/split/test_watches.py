@@ -17,7 +17,9 @@ everywhere = pytest.mark.parametrize("at", [FOLLOWER, WITHOUT_REPLICA])
 
 
 def set_setting(nodes: SplitCluster, name: str, value: str) -> None:
-    nodes[1].engine.replicated_metadata.update(lambda metadata: with_setting(metadata, name, value), lambda _: None)
+    nodes[1].engine.topology.replicated_metadata.update(
+        lambda metadata: with_setting(metadata, name, value), lambda _: None
+    )
     nodes.run()
 
 
@@ -64,7 +66,9 @@ def test_running_watchers_go_on() -> None:
         assert [HIGH_KEY] * 4 == of_one.keys()
         of_all.handler.cancel()
         of_one.handler.cancel()
-    assert [({}, 0)] * 4 == [(node.engine.watches._feeds, node.engine.watches.cursors.total) for node in nodes]
+    assert [({}, 0)] * 4 == [
+        (node.engine.core.watches._feeds, node.engine.core.watches.cursors.total) for node in nodes
+    ]
 
 
 @pytest.mark.slow
@@ -97,7 +101,7 @@ def test_slow_watcher_catches_up_from_the_parent(at: int) -> None:
     nodes = cluster()
     stream, values = watching(nodes[at]), [b"%d" % number * 100_000 for number in range(4)]
     write(nodes, *values)
-    assert all(watcher.paused for watcher in nodes[at].engine.watches.watchers)
+    assert all(watcher.paused for watcher in nodes[at].engine.core.watches.watchers)
     nodes.split()
     write(nodes, b"new")
     stream.read()
@@ -129,7 +133,7 @@ def test_trimmed_history_of_the_parent_is_compacted() -> None:
     write(nodes, b"1")
     nodes.split()
     for node in nodes:
-        node.engine.watches.histories.running(SHARD).drop_oldest()
+        node.engine.core.watches.histories.running(SHARD).drop_oldest()
     assert "COMPACTED" == watching(nodes[FOLLOWER], position=position).last.error.reason
 
 
@@ -143,7 +147,9 @@ def test_split_does_not_start_a_watcher_that_waits_for_another_shard() -> None:
         call.origin is node and call.kind == FORWARD.number and decode_requests(call.payload, 0)[0] == LOWER
     )
     job = nodes.begin_split(UPPER, 12_000)
-    nodes.until(lambda: any(UPPER in each.engine.splitter.split_copies for each in nodes), "the split to begin")
+    nodes.until(
+        lambda: any(UPPER in each.engine.topology.splitter.split_copies for each in nodes), "the split to begin"
+    )
     stream = Stream(node).watch(position=position)
     nodes.end_of(job)
     write(nodes, b"1")
@@ -214,7 +220,7 @@ def test_waits_for_a_lock_end_with_the_parent() -> None:
     nodes = SplitCluster()
     first, second = (nodes.ask(nodes[1], Lock(HIGH_KEY, 60_000)).result.claim for _ in range(2))
     nodes.begin_split()
-    nodes.until(lambda: SHARD in nodes[LEADER].engine.splitter.split_copies, "the split to begin")
+    nodes.until(lambda: SHARD in nodes[LEADER].engine.topology.splitter.split_copies, "the split to begin")
     nodes.until(lambda: all(each.voters() for each in nodes[LEADER].engine.metadata.shards.values()), "the children")
     wait = nodes.ask(nodes[3], ObserveLock(HIGH_KEY, second, 60_000))
     nodes.until(lambda: nodes[3].engine.owner(0) == LOWER, "the closing", ticks=3)

@@ -88,7 +88,7 @@ def test_a_copy_does_not_use_a_flush_that_began_before_the_last_write(nodes: InP
     nodes.put(node, b"k", b"old")
     node.page_cache.drop()
     with node.page_cache.hanging():
-        node.engine.checkpointer.begin(node.replica())
+        node.engine.storage.checkpointer.begin(node.replica())
         index = nodes.put(node, b"k", b"new").reply.index
         ask(nodes, "make_backup_copy", SHARD, node.node)
         assert node.replica().machine.write_back.storing
@@ -115,11 +115,11 @@ def test_a_backup_is_not_continued_from_another_copy_after_a_power_cut(nodes: In
 def test_a_released_copy_retains_no_pages(nodes: InProcessCluster, is_taken: bool) -> None:
     """That also holds if its flush was still running."""
     node = nodes.lead()
-    node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+    node.engine.storage.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
     if is_taken:
         nodes.run()
     assert is_taken == bool(node.replica().state.state_copies.streams)
-    node.engine.backups.on_release(ReleaseBackupCopyRequest(BACKUP, SHARD))
+    node.engine.storage.backups.on_release(ReleaseBackupCopyRequest(BACKUP, SHARD))
     nodes.tick()
     assert [] == node.replica().state.state_copies.streams
 
@@ -146,8 +146,8 @@ def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
     """A backup copy and a checkpoint that begin together both complete."""
     node = nodes.lead()
     nodes.put(node, b"k")
-    node.engine.backups.on_make(MakeBackupCopyRequest(backup=7, shard=SHARD, index_min=0))
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.backups.on_make(MakeBackupCopyRequest(backup=7, shard=SHARD, index_min=0))
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.until(lambda: {"backup_copy_taken", "checkpoint_taken"} <= set(node.observer.names()), "both")
 
 
@@ -171,12 +171,12 @@ def test_a_disk_too_full_for_a_flush_is_saved(during_the_flush: bool) -> None:
     node = nodes.lead()
     for key in (b"b", b"c", b"d"):
         nodes.put(node, key, b"old")
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.tick()
     for write in (Put(b"a", b"new"), Delete(b"b"), Put(b"d", b"new")):
         nodes.ask(node, write)
     if during_the_flush:
-        node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+        node.engine.storage.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
     node.disk_free = 0
     copy, stream = copied(nodes, node), b""
     while not stream.endswith(END):
@@ -200,7 +200,7 @@ def test_a_copy_that_its_request_takes_has_no_negative_age(monkeypatch: pytest.M
         return open_backup(recent)
 
     monkeypatch.setattr(copies, "open_backup", open_slowly)
-    status = node.engine.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
+    status = node.engine.storage.backups.on_make(MakeBackupCopyRequest(BACKUP, SHARD, 0))
     assert (node.clock.monotonic_ns(), 0) == (status.copy, status.age_ms)
 
 
@@ -255,7 +255,7 @@ def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypa
     assert "interrupted backup" in str(administer(nodes, node.administration.cluster()).notices)
     monkeypatch.setattr(backups, "KEEP_NS", 0)
     nodes.tick()
-    assert [] == node.engine.backups.notices()
+    assert [] == node.engine.storage.backups.notices()
 
 
 # --- Restoring ------------------------------------------------------------------------------------------------------

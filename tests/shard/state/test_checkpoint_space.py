@@ -67,7 +67,7 @@ def filled(count: int = 1, *, free_bytes: int = RESERVE * 5 // 4, **limits: int)
     nodes.init(1)
     nodes.make_leader(nodes[1])
     for node in nodes:
-        node.engine.leader_transfers._declined_until = dict.fromkeys(nodes.nodes, 1 << 60)
+        node.engine.core.leader_transfers._declined_until = dict.fromkeys(nodes.nodes, 1 << 60)
     for at in range(0, len(KEYS), 50):
         nodes.ask(nodes[1], OptimisticCommit(SLOT, [], [Put(key, VALUE) for key in KEYS[at : at + 50]], []))
     nodes.tick(2)
@@ -140,7 +140,7 @@ def test_idle_shards_have_a_share_of_the_reserve_too() -> None:
     nodes = InProcessCluster(1, shards=24, disk_free_bytes_min=16 * MIB, quiesce_after_ticks=2)
     engine, nodes[1].disk_free = nodes[1].engine, 16 * MIB
     nodes.tick(30)
-    assert sum(engine.checkpointer._space._measure(each)[1] for each in engine.replicas.values()) < 8 * MIB
+    assert sum(engine.storage.checkpointer._space._measure(each)[1] for each in engine.replicas.values()) < 8 * MIB
 
 
 @pytest.mark.slow
@@ -201,7 +201,7 @@ def test_a_backup_includes_no_half_of_a_commit(is_starved: bool) -> None:
     assert machine_of(node).mid_command
     if is_starved:
         leave_free(node, RESERVE // 9)
-    node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    node.engine.storage.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
     nodes.until(lambda: bool(asked.replies and node.observer.of("backup_copy_taken")), "the copy")
     assert node.observer.of("backup_copy_taken")[0]["index"] >= asked.reply.index
 
@@ -213,11 +213,11 @@ def test_a_replica_does_not_go_back_to_its_checkpoint_during_a_backup(allow_roun
     node = nodes[1]
     delete_at_once(nodes)
     nodes.tick(REPLAY_EVERY_TICKS)
-    node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    node.engine.storage.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
     allow_rounds()
     nodes.tick(REPLAY_EVERY_TICKS)
     assert not node.observer.of("state_replayed")
-    node.engine.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
+    node.engine.storage.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
     nodes.until(lambda: bool(node.observer.of("state_replayed")), "the replay")
 
 
@@ -294,7 +294,7 @@ def test_a_full_follower_gets_a_snapshot_once_the_data_fits() -> None:
     nodes.tick(150)
     assert nodes[1].replica().log.start_index <= full.replica().log.last_index(), "it may yet get more space"
     delete_at_once(nodes, KEYS[100:])
-    nodes.until(lambda: nodes.caught_up() and not full.engine.space_guard.write_refusal, "a snapshot", 400)
+    nodes.until(lambda: nodes.caught_up() and not full.engine.core.space_guard.write_refusal, "a snapshot", 400)
 
 
 @pytest.mark.slow
@@ -327,7 +327,7 @@ def test_a_large_commit_needs_room_on_a_majority() -> None:
     leader = nodes[1]
     leave_free(nodes[3], 2 * RESERVE)
     nodes.tick(20)
-    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), size=CommitSize(3 * RESERVE, 5000))
+    reserve = partial(leader.engine.storage.commit_space.reserve, leader.replica(), size=CommitSize(3 * RESERVE, 5000))
     leader.server.env.open_commits[b"first"] = 0
     reserve(b"first", grows=True)
     reserve(b"first", grows=True)
@@ -357,10 +357,10 @@ def test_a_shard_cannot_use_the_free_pages_of_another(full: int, monkeypatch: py
 def test_pages_that_only_the_checkpoint_retains_count_as_room() -> None:
     """Otherwise a nearly full node would reject writes before each checkpoint, although its data has not grown."""
     nodes = filled(free_bytes=10 * RESERVE)
-    node, guard = nodes[1], nodes[1].engine.space_guard
+    node, guard = nodes[1], nodes[1].engine.core.space_guard
     room = guard.room_bytes(SHARD)
     nodes.ask(node, OptimisticCommit(SLOT, [], [Touch(key, 1 << 30) for key in SCATTERED[:100]], []))
-    node.engine.flusher.flush(node.replica(), lambda: None)
+    node.engine.storage.flusher.flush(node.replica(), lambda: None)
     nodes.run()
     guard.check_disk()
     assert max(0, room - guard.room_bytes(SHARD)) < node.replica().state.retained_bytes() // 2
@@ -370,7 +370,7 @@ def test_a_delete_of_some_thousand_keys_needs_no_room() -> None:
     """It has parts, but they take no more of the log than ordinary deletes do."""
     nodes = InProcessCluster(1)
     leader, nodes[1].disk_free = nodes.lead(), 0
-    reserve = partial(leader.engine.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
+    reserve = partial(leader.engine.storage.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
     reserve(CommitSize(200_000, 5000))
     with pytest.raises(StorageFull):
         reserve(CommitSize(8 * MIB, 200_000))
@@ -404,9 +404,9 @@ def test_a_voter_that_needs_a_snapshot_does_not_make_up_for_a_full_one() -> None
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
     nodes[3].disk_free = nodes[3].settings.storage.disk_free_bytes_min - 1
     nodes.tick(3 * POLL_EVERY_TICKS)
-    assert (False, nodes[3].engine.space_guard.room_bytes(SHARD)) == (
+    assert (False, nodes[3].engine.core.space_guard.room_bytes(SHARD)) == (
         is_writable(nodes),
-        leader.engine.leader_transfers.health_monitor.room_bytes(leader.replica()),
+        leader.engine.core.leader_transfers.health_monitor.room_bytes(leader.replica()),
     )
     nodes.held_snapshots.pop()()
     nodes.tick(3 * POLL_EVERY_TICKS)
@@ -416,7 +416,7 @@ def test_a_voter_that_needs_a_snapshot_does_not_make_up_for_a_full_one() -> None
 def test_an_allowance_leaves_room_for_the_memtables_of_other_shards() -> None:
     """All of them are flushed to the same disk."""
     nodes = InProcessCluster(1, shards=2)
-    node, space = nodes.lead(ShardId(2)), nodes[1].engine.checkpointer._space
+    node, space = nodes.lead(ShardId(2)), nodes[1].engine.storage.checkpointer._space
     node.disk_free = node.settings.storage.disk_free_bytes_min + 100 * MIB
     before = space._measure(node.replica())[1]
     nodes.put(node, b"a", bytes(100_000))  # This is a key of shard 2.
@@ -429,7 +429,7 @@ def test_an_allowance_leaves_room_for_the_memtables_of_other_shards() -> None:
 def test_a_backup_ends_before_a_delete_fills_the_disk_with_its_pages(free_bytes: int) -> None:
     """The file would keep its size, and leave the log no space. The whole delete is applied between two ticks."""
     nodes = filled(free_bytes=free_bytes)
-    nodes[1].engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    nodes[1].engine.storage.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
     nodes.tick(3)
     assert nodes[1].replica().state.state_copies.streams
     for key in KEYS[100:]:

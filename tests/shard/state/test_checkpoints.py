@@ -55,7 +55,7 @@ def test_checkpoints_are_taken_by_log_bytes_and_let_go_of_the_log() -> None:
         nodes.tick()
     for node in nodes:
         log = node.replica().log
-        assert node.engine.checkpointer.checkpoints >= 3
+        assert node.engine.storage.checkpointer.checkpoints >= 3
         assert log.last_index() - log.start_index < 80
         newest = log.snapshot()
         assert newest is not None
@@ -122,7 +122,7 @@ def test_retained_pages_make_a_checkpoint_due() -> None:
     for _ in range(10):
         overwrite(nodes, node, 20)
         assert node.replica().state.pages.retained_bytes() < 100_000
-    assert node.engine.checkpointer.checkpoints >= 3
+    assert node.engine.storage.checkpointer.checkpoints >= 3
 
 
 def test_large_state_may_retain_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,7 +143,7 @@ def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.Monk
     nodes = InProcessCluster(1, disk_free_bytes_min=8_000)
     node = nodes.lead()
     overwrite(nodes, node, 60)
-    assert 0 == node.engine.checkpointer.checkpoints
+    assert 0 == node.engine.storage.checkpointer.checkpoints
     node.disk_free = 300_000
     nodes.tick()
     assert 0 == node.replica().state.pages.retained_bytes() + node.replica().checkpoint_log_bytes
@@ -161,7 +161,7 @@ def test_disk_that_fills_while_pages_are_retained_loses_nothing(path_part: str) 
     overwrite(nodes, node, 40)
     nodes.put(node, KEY, b"last")
     node.disk.inject("pwrite", errno.ENOSPC, path_part=path_part)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
     assert {"state_lost", "checkpoint_failed"} & set(node.observer.names())
     assert before == node.replica().log.snapshot()
@@ -181,7 +181,7 @@ def test_failed_sync_of_a_checkpoint_ends_the_process(path_part: str) -> None:
     node = nodes.lead()
     nodes.put(node, KEY, b"kept")
     node.disk.inject("fdatasync", errno.EIO, path_part=path_part)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
     assert "could not be synced" in node.fatal_reason
     node.start()
@@ -262,7 +262,7 @@ def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypa
     for number in range(600):
         nodes.put(node, keys[SHARD], bytes(512))
         nodes.tick()
-        assert number < 100 or node.engine.wal.log_bytes <= 96 << 10, f"after {number} puts to one shard"
+        assert number < 100 or node.engine.log.wal.log_bytes <= 96 << 10, f"after {number} puts to one shard"
 
 
 def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
@@ -289,19 +289,19 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         keys.setdefault(node.engine.owner(slot_of(b"k%d" % number)), b"k%d" % number)
     for number in range(4):
         nodes.lead(ShardId(number + 1))
-    engine, wal = node.engine, node.engine.wal
-    settings = engine.settings
+    engine, wal = node.engine, node.engine.log.wal
+    settings = engine.core.env.settings
 
     def checkpoint_all(*shards: ShardId) -> None:
         for shard in shards:
-            engine.checkpointer.begin(node.replica(shard))
+            engine.storage.checkpointer.begin(node.replica(shard))
             nodes.run()
 
     # Nothing is held to begin with.
     checkpoint_all(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
-    engine.checkpointer.log_compactor.log_bytes_max = 1
+    engine.storage.checkpointer.log_compactor.log_bytes_max = 1
     nodes.tick(20)
-    engine.checkpointer.log_compactor.log_bytes_max = settings.storage.log_bytes_max
+    engine.storage.checkpointer.log_compactor.log_bytes_max = settings.storage.log_bytes_max
     # Then one shard holds all that another writes, and two have only just been written to.
     nodes.put(node, keys[SHARD], bytes(100))
     for _ in range(200):
@@ -311,14 +311,14 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
         nodes.put(node, keys[shard], bytes(100))
     checkpoint_all(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
-    engine.checkpointer.log_compactor.log_bytes_max = wal.log_bytes - 1
+    engine.storage.checkpointer.log_compactor.log_bytes_max = wal.log_bytes - 1
     with monkeypatch.context() as patch:
-        patch.setattr(engine.wal, "delete_unneeded_segments", lambda: None)
+        patch.setattr(engine.log.wal, "delete_unneeded_segments", lambda: None)
         nodes.tick(10)
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
     nodes.tick(10)
-    assert wal.log_bytes <= engine.checkpointer.log_compactor.log_bytes_max // 2
+    assert wal.log_bytes <= engine.storage.checkpointer.log_compactor.log_bytes_max // 2
 
 
 @pytest.mark.slow
@@ -365,7 +365,7 @@ def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> Non
     for number in range(400):
         nodes.put(leader, b"k%d" % number, b"x" * 50)
         nodes.tick()
-        done = sum(node.engine.checkpointer.checkpoints > 0 for node in nodes)
+        done = sum(node.engine.storage.checkpointer.checkpoints > 0 for node in nodes)
         assert len(first) <= done <= len(first) + 1, "two nodes began theirs together"
         if done > len(first):
             first.append(number)
@@ -414,7 +414,7 @@ def test_damaged_checkpoint_is_never_sent() -> None:
         leader.disk.flip_bit(path, offset, 1)
     follower.start()
     nodes.until(lambda: "snapshot_installed" in leader.observer.names() and nodes.caught_up(), "all to be level")
-    assert 0 == leader.engine.snapshots.sent
+    assert 0 == leader.engine.storage.snapshots.sent
     assert [path] == [event["file"] for event in leader.observer.of("damage_found")]
 
 
@@ -459,11 +459,11 @@ def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeyp
         flush(self)
 
     monkeypatch.setattr(StateDatabase, "flush", fail)
-    node.engine.checkpointer.begin(replica)
+    node.engine.storage.checkpointer.begin(replica)
     nodes.run()
     assert node.replica() is not replica
     second = node.replica(ShardId(2))
-    node.engine.checkpointer.begin(second)
+    node.engine.storage.checkpointer.begin(second)
     nodes.run()
     newest = second.log.snapshot()
     assert newest is not None
@@ -486,7 +486,7 @@ def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
     def offer(*, index: int, term: int, to: int | None = None, shard: ShardId = SHARD) -> None:
         meta = SnapshotMeta(Index(index), Term(1), voters)
         message = InstallSnapshot(type(sender)(to or replica.replica_id), sender, Term(term), meta)
-        follower.engine.snapshots.receive(leader.node, shard, message, size=10)
+        follower.engine.storage.snapshots.receive(leader.node, shard, message, size=10)
 
     for refused in (
         {"index": 1, "term": replica.raft.term},
@@ -507,7 +507,7 @@ def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() 
     nodes.away(victim)
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
-    leader.engine.checkpointer.begin(leader.replica())
+    leader.engine.storage.checkpointer.begin(leader.replica())
     nodes.run()
     nodes.tick(3)
     nodes.hold_snapshots = True
@@ -545,13 +545,13 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
         for number in range(200):
             nodes.put(leader, b"%d" % number, timeout_ns=10_000 * NS_PER_MS, run=False)
         nodes.run()
-        leader.engine.checkpointer.begin(leader.replica(shard))
+        leader.engine.storage.checkpointer.begin(leader.replica(shard))
         nodes.run()
     nodes.tick(3)
     nodes.hold_snapshots = True
     victim.start()
     nodes.tick(20)
-    assert 1 == len(leader.engine.snapshots._outgoing)
+    assert 1 == len(leader.engine.storage.snapshots._outgoing)
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
@@ -568,7 +568,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     def write_and_checkpoint() -> None:
         for number in range(20):
             nodes.put(leader, b"k%d" % number, bytes(100))
-        leader.engine.checkpointer.begin(leader.replica())
+        leader.engine.storage.checkpointer.begin(leader.replica())
         nodes.run()
         nodes.tick()
 
@@ -586,7 +586,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     for start in nodes.held_snapshots:
         start()
     nodes.until(lambda: nodes.caught_up(SHARD), "the follower to be level")
-    assert 1 == leader.engine.snapshots.sent
+    assert 1 == leader.engine.storage.snapshots.sent
     write_and_checkpoint()
     assert leader.replica().log.start_index > sent.index
 
@@ -609,10 +609,10 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     nodes.hold_snapshots = True
     follower.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    taken = leader.engine.checkpointer.checkpoints
+    taken = leader.engine.storage.checkpointer.checkpoints
     write(60)
-    assert leader.engine.wal.log_bytes > limits["log_bytes_max"]
-    assert leader.engine.checkpointer.checkpoints - taken < 20, "a checkpoint frees nothing now"
+    assert leader.engine.log.wal.log_bytes > limits["log_bytes_max"]
+    assert leader.engine.storage.checkpointer.checkpoints - taken < 20, "a checkpoint frees nothing now"
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
@@ -620,7 +620,7 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     nodes.until(nodes.caught_up, "the follower to be level")
     assert 1 == [fields["shard"] for fields in follower.observer.of("snapshot_installed")].count(SHARD)
     write(10)
-    assert leader.engine.wal.bytes_needed() <= limits["log_bytes_max"]
+    assert leader.engine.log.wal.bytes_needed() <= limits["log_bytes_max"]
 
 
 def test_log_is_not_kept_for_followers_without_end() -> None:
@@ -637,24 +637,28 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     last = replica.raft.last_index
     progress = replica.raft.progress[follower.replica().replica_id]
     progress.match = Index(2)
-    needed = engine.checkpointer.log_compactor._needed_after
+    needed = engine.storage.checkpointer.log_compactor._needed_after
     assert needed(replica) == 2
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
-    sent = engine.snapshots._outgoing
+    sent = engine.storage.snapshots._outgoing
     sent[follower.replica().replica_id] = OutgoingSnapshot(replica, SimpleNamespace(meta=SimpleNamespace(index=3)))
     assert needed(replica) == 3, "nor does one that was asked for because a state was lost, and not the log"
     sent.clear()
     progress.pending_snapshot = Index(0)
-    settings = engine.settings
-    engine.checkpointer.log_compactor._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 - 1)
+    settings = engine.core.env.settings
+    engine.storage.checkpointer.log_compactor._settings = with_settings(
+        settings, log_bytes_max=engine.log.wal.log_bytes // 8 - 1
+    )
     assert needed(replica) == last
-    engine.checkpointer.log_compactor._settings = with_settings(settings, log_bytes_max=engine.wal.log_bytes // 8 + 1)
+    engine.storage.checkpointer.log_compactor._settings = with_settings(
+        settings, log_bytes_max=engine.log.wal.log_bytes // 8 + 1
+    )
     assert needed(replica) == 2
-    engine.checkpointer.log_compactor.log_bytes_max = engine.wal.log_bytes // 8 + 1
+    engine.storage.checkpointer.log_compactor.log_bytes_max = engine.log.wal.log_bytes // 8 + 1
     leader.disk_free = 2 * settings.storage.disk_free_bytes_min - 1
     assert needed(replica) == last
-    engine.checkpointer.log_compactor._settings, leader.disk_free = settings, 1 << 40
+    engine.storage.checkpointer.log_compactor._settings, leader.disk_free = settings, 1 << 40
     nodes.away(follower)
     assert needed(replica) == last
 
@@ -669,7 +673,7 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
         nodes.put(leader, b"k%d" % number)
     nodes.tick(3)
     for node in (leader, third):
-        node.engine.checkpointer.begin(node.replica())
+        node.engine.storage.checkpointer.begin(node.replica())
         nodes.run()
     nodes.hold_snapshots = True
     follower.start()
@@ -702,7 +706,7 @@ def test_snapshot_whose_acknowledgement_was_lost_is_not_offered_for_ever() -> No
     nodes.away(follower)
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
-    leader.engine.checkpointer.begin(leader.replica())
+    leader.engine.storage.checkpointer.begin(leader.replica())
     nodes.run()
     nodes.tick(3)
     follower.start()
@@ -734,7 +738,7 @@ def test_failed_checkpoint_is_tried_again_after_a_pause(begun: Begun) -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.tick(checkpoints.RETRY_TICKS)
-    node.engine.checkpointer.request(node.replica())
+    node.engine.storage.checkpointer.request(node.replica())
     nodes.put(node, KEY)
     nodes.until(lambda: bool(begun), "the first attempt")
     begun.pop()(StorageFull("no room"))
@@ -749,7 +753,7 @@ def test_running_checkpoint_serves_a_request_unless_that_needs_the_present_state
     """A caller that asks at each tick until it has space causes no second checkpoint, and cancels no other request."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    checkpointer = node.engine.checkpointer
+    checkpointer = node.engine.storage.checkpointer
     checkpointer.begin(node.replica())
     checkpointer.request(node.replica(), anew=anew)
     checkpointer.request(node.replica())
@@ -761,8 +765,8 @@ def test_checkpoint_that_joins_an_earlier_flush_is_repeated_for_a_request() -> N
     """That flush has frozen the state before the request was made."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    checkpointer = node.engine.checkpointer
-    node.engine.flusher.flush(node.replica(), lambda: None)
+    checkpointer = node.engine.storage.checkpointer
+    node.engine.storage.flusher.flush(node.replica(), lambda: None)
     checkpointer.request(node.replica(), anew=True)
     checkpointer.begin(node.replica())
     nodes.tick(15)
@@ -773,6 +777,6 @@ def test_request_makes_one_checkpoint() -> None:
     """A request for a checkpoint is forgotten once that is durable."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    node.engine.checkpointer.request(node.replica())
+    node.engine.storage.checkpointer.request(node.replica())
     nodes.tick(5)
-    assert 1 == node.engine.checkpointer.checkpoints
+    assert 1 == node.engine.storage.checkpointer.checkpoints

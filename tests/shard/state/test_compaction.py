@@ -48,9 +48,9 @@ def test_emptied_database_gives_its_disk_space_back(count: int) -> None:
     node = nodes.lead()
     fill_and_empty(nodes, node)
     assert file_bytes(node) > 100_000
-    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    nodes.until(lambda: bool(node.engine.storage.compactor.indexes_needed(node.replica())), "the copy")
     assert isinstance(nodes.put(node, KEY, b"after the copy").result, WriteResult)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
     nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
     assert ("leader_transfer_started" in node.observer.names()) == (count == 3)
@@ -69,14 +69,18 @@ def test_log_is_kept_between_the_switch_and_the_restart(monkeypatch: pytest.Monk
     nodes = InProcessCluster(1)
     node = nodes.lead()
     fill_and_empty(nodes, node)
-    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    nodes.until(lambda: bool(node.engine.storage.compactor.indexes_needed(node.replica())), "the copy")
     nodes.put(node, KEY, b"after the copy")
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
     monkeypatch.setattr(node.engine.lifecycle, "_reopen_soon", lambda replica: None)
     nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
-    monkeypatch.setattr(node.engine.checkpointer.log_compactor, "oldest_segment_owner", lambda _: node.replica())
-    node.engine.checkpointer.log_compactor._settings = with_settings(node.engine.settings, log_bytes_max=1)
+    monkeypatch.setattr(
+        node.engine.storage.checkpointer.log_compactor, "oldest_segment_owner", lambda _: node.replica()
+    )
+    node.engine.storage.checkpointer.log_compactor._settings = with_settings(
+        node.engine.core.env.settings, log_bytes_max=1
+    )
     nodes.tick(20)
     monkeypatch.undo()
     node.crash()
@@ -91,12 +95,14 @@ def test_copy_is_dropped_when_the_log_after_it_must_go() -> None:
     nodes = InProcessCluster(3)
     node = nodes.lead()
     fill_and_empty(nodes, node)
-    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    nodes.until(lambda: bool(node.engine.storage.compactor.indexes_needed(node.replica())), "the copy")
     nodes.put(node, KEY, b"after the copy")
-    node.engine.checkpointer.log_compactor._settings = with_settings(node.engine.settings, log_bytes_max=1)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.log_compactor._settings = with_settings(
+        node.engine.core.env.settings, log_bytes_max=1
+    )
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
-    assert [] == node.engine.compactor.indexes_needed(node.replica())
+    assert [] == node.engine.storage.compactor.indexes_needed(node.replica())
     assert not [path for path in node.disk._visible if "/snapshot-" in path]
 
 
@@ -149,7 +155,7 @@ def test_compaction_waits_for_a_stream() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     stream = node.replica().state.state_copies.open_snapshot()
-    node.engine.compactor.request(node.replica())
+    node.engine.storage.compactor.request(node.replica())
     nodes.tick(60)
     assert stream.is_open
     stream.close()

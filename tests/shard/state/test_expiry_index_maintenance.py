@@ -135,9 +135,9 @@ def test_rebuild_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.
     monkeypatch.setattr(type(machine_of(node).expiry_maintenance), "is_large", True)
     table_of(node).indexes.expiries.of(0).set_damaged("a test")
     machine_of(node).expiry_maintenance.begin_rebuilds()
-    before = engine.checkpointer.checkpoints
-    engine.checkpointer.begin(node.replica())
-    while engine.index_maintainer._step(node.replica(), machine_of(node)):
+    before = engine.storage.checkpointer.checkpoints
+    engine.storage.checkpointer.begin(node.replica())
+    while engine.storage.index_maintainer._step(node.replica(), machine_of(node)):
         pass
     nodes.tick(15)
-    assert before + 2 == engine.checkpointer.checkpoints
+    assert before + 2 == engine.storage.checkpointer.checkpoints

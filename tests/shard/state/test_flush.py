@@ -98,7 +98,7 @@ def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]
     assert [] == stored
     assert 5 * MEMTABLE_BYTES < machine_of(node.replica()).write_back.unstored_bytes
     node.disk_free = 1 << 40
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     node.engine.tick()
     slices = 0
     while node.scheduler.step():
@@ -207,17 +207,17 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
 
     monkeypatch.setattr(WriteBack, part, begin)
     if part == "begin_flush":
-        node.engine.checkpointer.begin(replica)
+        node.engine.storage.checkpointer.begin(replica)
     else:
         monkeypatch.setattr(
             WriteBack, "unstored_bytes", property(lambda self: MEMTABLE_BYTES * (1 + (self is broken.write_back)))
         )
-        node.engine.flusher.tick()
-        node.engine.flusher.on_applied(other, 0, cold_reads=0)
+        node.engine.storage.flusher.tick()
+        node.engine.storage.flusher.on_applied(other, 0, cold_reads=0)
         monkeypatch.undo()
     nodes.run()
     assert [SHARD] == [lost["shard"] for lost in node.observer.of("state_lost")]
-    assert not node.engine.checkpointer.running
+    assert not node.engine.storage.checkpointer.running
     assert not other.stopped
     assert replica is not node.replica()
 
@@ -228,7 +228,7 @@ def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     node.scheduler.step()
     events = len(node.observer.events)
     applied = node.replica().raft.applied
@@ -260,7 +260,7 @@ def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.Mo
 
     monkeypatch.setattr(StateDatabase, "flush", flush)
     began_at = machine_of(replica).applied_index
-    node.engine.checkpointer.begin(replica)
+    node.engine.storage.checkpointer.begin(replica)
     nodes.run()
     assert 3 == written[0]
     (taken,) = node.observer.of("checkpoint_taken")[-1:]
@@ -283,12 +283,12 @@ def test_replica_that_leaves_while_it_is_stored_is_forgotten() -> None:
     put_many(nodes, leader, 0, 4 * STORE_RECORDS, b"v")
     nodes.tick(5)
     node = next(node for node in nodes if node is not leader)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     node.scheduler.step()
     node.engine.lifecycle._destroy(node.replica().replica_id)
     while node.scheduler.step():
         pass
-    assert not node.engine.checkpointer.running
+    assert not node.engine.storage.checkpointer.running
     assert [] == node.observer.of("replica_stopped")
 
 
@@ -307,11 +307,11 @@ def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pyte
         node.engine.lifecycle.rebuild(replica, "a test wants it")
 
     monkeypatch.setattr(StateDatabase, "flush", flush)
-    node.engine.checkpointer.begin(replica)
+    node.engine.storage.checkpointer.begin(replica)
     nodes.run()
-    assert not node.engine.checkpointer.running
+    assert not node.engine.storage.checkpointer.running
     nodes.lead()
     assert replica is not node.replica()
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     nodes.run()
     assert node.observer.of("checkpoint_taken")

@@ -168,7 +168,7 @@ def test_question_about_another_snapshot_ends_no_transfer(monkeypatch: pytest.Mo
     """A deposed leader may still ask how much of its own snapshot has arrived."""
 
     def ask(nodes: InProcessCluster) -> None:
-        transfers, replica = nodes[3].engine.snapshots, nodes[3].replica()
+        transfers, replica = nodes[3].engine.storage.snapshots, nodes[3].replica()
         older = replace(nodes[1].replica().state.files.manifest.checkpoint, index=1)
         assert (0, [replica.replica_id]) == (
             transfers.received_bytes((replica.replica_id, older)),
@@ -191,13 +191,13 @@ def test_snapshot_is_dropped_if_its_receiver_has_become_the_leader(monkeypatch: 
     link, held = BrokenLink(monkeypatch, cut), []
     nodes = link.nodes
     with monkeypatch.context() as patch:
-        patch.setattr(nodes[3].engine.snapshots, "_on_received", lambda *outcome: held.append(outcome))
+        patch.setattr(nodes[3].engine.storage.snapshots, "_on_received", lambda *outcome: held.append(outcome))
         nodes.heal()
         nodes.until(lambda: bool(held), "the verification")
         nodes.make_leader(nodes[2])
         nodes.until(nodes.caught_up, "the log")
         nodes.make_leader(nodes[3])
-    nodes[3].engine.snapshots._on_received(*held.pop())
+    nodes[3].engine.storage.snapshots._on_received(*held.pop())
     link.finish()
     assert (True, []) == (nodes[3].leads(), nodes[3].observer.of("snapshot_installed"))
 
@@ -214,7 +214,7 @@ def test_second_snapshot_is_deleted_while_the_first_waits_for_the_log() -> None:
     raft = receiver.replica().raft
     leader.engine.on_messages(receiver.node, [(SHARD, SnapshotRequest(raft.leader, raft.id, raft.term, Index(0)))])
     nodes.run()
-    assert (2, True) == (receiver.engine.snapshots.received, raft.log.restoring)
+    assert (2, True) == (receiver.engine.storage.snapshots.received, raft.log.restoring)
     receiver.engine.log.syncing = False
     nodes.tick(30)
     assert (True, []) == (nodes.caught_up(), [path for path in receiver.disk.paths() if "/snapshot-" in path])
@@ -261,7 +261,7 @@ def test_log_after_an_interrupted_snapshot_is_kept_while_there_is_room(monkeypat
     checkpoint(nodes, nodes[1])
     nodes.tick(11)
     assert (True, True) == (nodes[1].replica().log.start_index <= reader.meta.index, reader.is_open)
-    nodes[1].engine.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
+    nodes[1].engine.storage.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
     nodes.until(lambda: not reader.is_open, "the release of the commit", ticks=30)
     assert nodes[1].leads()
 
@@ -271,7 +271,7 @@ def test_part_of_another_checkpoint_at_the_same_index_does_not_count(monkeypatch
     receiver = BrokenLink(monkeypatch, cut).nodes[3]
     replica_id, part = receiver.replica().replica_id, receiver.replica().state.state_copies.partial
     checkpoints = [part.checkpoint, msgspec.structs.replace(part.checkpoint, root=b"another commit")]
-    received = [receiver.engine.snapshots.received_bytes((replica_id, each)) for each in checkpoints]
+    received = [receiver.engine.storage.snapshots.received_bytes((replica_id, each)) for each in checkpoints]
     assert [part.received_bytes, 0] == received
 
 
@@ -286,9 +286,9 @@ def test_absent_receiver_slows_no_write_and_loses_its_commit_when_space_is_short
     nodes[1].measure_disk_free = lambda: nodes[1].disk_free
     for _ in range(100):
         assert isinstance(nodes.put(nodes[1], b"0", bytes(200_000)).result, WriteResult)
-        nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+        nodes[1].engine.storage.flusher.flush(nodes[1].replica(), lambda: None)
         nodes.tick()
-        assert [] == nodes[1].engine.write_pacer.notices()
+        assert [] == nodes[1].engine.storage.write_pacer.notices()
         if not copies.streams:
             break
     assert [] == copies.streams

@@ -107,7 +107,7 @@ def test_log_is_released_at_the_next_tick_when_room_runs_short(shortage: str) ->
     write(nodes, KEYS // 2)
     assert nodes[2].replica().log.start_index <= last_index
     if shortage == "disk":
-        nodes[2].disk_free = 2 * RESERVE_BYTES + nodes[2].engine.wal.log_bytes - 1
+        nodes[2].disk_free = 2 * RESERVE_BYTES + nodes[2].engine.log.wal.log_bytes - 1
     else:
         nodes[2].memory_free = 1_000
     nodes.tick(2)
@@ -120,7 +120,7 @@ def test_log_is_released_when_a_snapshot_does_not_fit() -> None:
     nodes, last_index = with_absent_voter()
     write(nodes, KEYS // 4)
     assert nodes[2].replica().log.start_index <= last_index
-    nodes[2].engine.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
+    nodes[2].engine.storage.snapshots._note_failure(CATALOG_SHARD, "receive", StorageFull("the snapshot does not fit"))
     nodes.tick(2)
     assert nodes[2].replica().log.start_index > last_index
 

@@ -43,7 +43,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessN
 
 def leave_no_room(node: InProcessNode) -> None:
     node.disk_free = RESERVE * 15 // 16 - node.replica().state.pages.unused_bytes()
-    node.engine.space_guard.check_disk()
+    node.engine.core.space_guard.check_disk()
 
 
 def test_repacking_makes_a_full_node_writable(node: InProcessNode) -> None:
@@ -61,13 +61,13 @@ def test_repacking_makes_a_full_node_writable(node: InProcessNode) -> None:
 @pytest.mark.slow
 def test_repacking_waits_for_a_backup(node: InProcessNode) -> None:
     """The backup would retain every page that repacking replaces."""
-    node.engine.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+    node.engine.storage.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
     node.nodes.until(lambda: "backup_copy_taken" in node.observer.names(), "the copy")
     before = node.replica().state.pages.space()[0]
     leave_no_room(node)
     node.nodes.tick(20)
     assert node.replica().state.pages.space()[0] >= before
-    node.engine.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
+    node.engine.storage.backups.on_release(ReleaseBackupCopyRequest(1, SHARD))
     node.nodes.until(lambda: "state_repacked" in node.observer.names(), "the repacking")
 
 

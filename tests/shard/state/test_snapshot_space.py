@@ -34,7 +34,7 @@ def compact(nodes: InProcessCluster, *chosen: InProcessNode) -> None:
     nodes.tick(2)
     for node in chosen:
         for replica in node.engine.replicas.values():
-            node.engine.checkpointer.begin(replica)
+            node.engine.storage.checkpointer.begin(replica)
             nodes.run()
     nodes.tick()
 
@@ -84,7 +84,7 @@ def test_state_stays_if_the_snapshot_would_not_fit_in_its_place() -> None:
     nodes[3].start()
     nodes.tick(40)
     assert nodes[3].replica().machine is not None
-    assert "needs 1 MiB more" in nodes[3].engine.snapshots.failures()[SHARD]
+    assert "needs 1 MiB more" in nodes[3].engine.storage.snapshots.failures()[SHARD]
 
 
 def test_outdated_follower_restores_the_quorum_while_the_third_node_is_down() -> None:
@@ -276,7 +276,7 @@ def receive_unfinished(nodes: InProcessCluster) -> IncomingSnapshot:
     raft = nodes[3].replica().raft
     with closing(nodes[1].replica().state.state_copies.open_snapshot()) as reader:
         message = InstallSnapshot(raft.id, raft.leader, raft.term, reader.meta)
-        incoming = nodes[3].engine.snapshots.receive(nodes[1].node, SHARD, message, size=reader.size)
+        incoming = nodes[3].engine.storage.snapshots.receive(nodes[1].node, SHARD, message, size=reader.size)
         while chunk := reader.chunk():
             incoming.add(chunk)
     return incoming
@@ -302,7 +302,7 @@ def test_snapshot_that_does_not_fit_stops_neither_deletes_nor_other_shards() -> 
     assert leader.space.state_bytes > RESERVE_BYTES
     nodes[3].measure_disk_free = lambda: RESERVE_BYTES + 1000
     nodes.tick(20)
-    guard = nodes[1].engine.space_guard
+    guard = nodes[1].engine.core.space_guard
     assert "no majority" in guard.growth_refusal(leader)
     assert ("", "") == (guard.delete_refusal(leader), guard.growth_refusal(other))
 
@@ -312,7 +312,7 @@ def offer(node: InProcessNode, shard: ShardId, *, ahead: int, size: int) -> obje
     raft = node.replica(shard).raft
     meta = SnapshotMeta(Index(raft.last_index + ahead), raft.term, raft.configuration)
     message = InstallSnapshot(raft.id, raft.leader, raft.term, meta)
-    return node.engine.snapshots.receive(node.nodes[1].node, shard, message, size=size)
+    return node.engine.storage.snapshots.receive(node.nodes[1].node, shard, message, size=size)
 
 
 @pytest.mark.slow
@@ -323,7 +323,7 @@ def test_lack_of_room_is_not_reported_once_the_transfer_has_begun() -> None:
     nodes[3].start()
     nodes.until(lambda: bool(discards(nodes[3])), "the discard")
     offer(nodes[3], SHARD, ahead=1, size=STATE_BYTES)
-    assert {} == nodes[3].engine.snapshots.failures()
+    assert {} == nodes[3].engine.storage.snapshots.failures()
 
 
 @pytest.mark.slow
@@ -394,7 +394,7 @@ def test_damaged_state_stays_if_its_log_cannot_continue_the_third_voters_state()
     limit_disk(nodes[3])
     restart_without_state(nodes[3])
     nodes.tick(40)
-    assert (0, True) == (discards(nodes[3]), SHARD in nodes[3].engine.snapshots.failures())
+    assert (0, True) == (discards(nodes[3]), SHARD in nodes[3].engine.storage.snapshots.failures())
 
 
 def test_state_stays_if_the_log_of_a_voter_that_needs_a_snapshot_begins_right_after_it() -> None:
@@ -440,11 +440,11 @@ def test_receiver_whose_disk_fills_midway_frees_the_space_and_catches_up_later(f
     limit_disk(node, free_bytes)
     node.start()
     node.disk.inject("pwrite", errno.ENOSPC, path_part="/snapshot-", skip=1)
-    nodes.until(lambda: "/snapshot-" in node.engine.snapshots.failures().get(SHARD, ""), "the full disk")
+    nodes.until(lambda: "/snapshot-" in node.engine.storage.snapshots.failures().get(SHARD, ""), "the full disk")
     assert [] == leftovers(node)
     nodes.until(nodes.caught_up, "the next snapshot")
     assert [] == nodes[1].replica().state.state_copies.streams
-    assert (b"new", {}) == (value(nodes, node), node.engine.snapshots.failures())
+    assert (b"new", {}) == (value(nodes, node), node.engine.storage.snapshots.failures())
 
 
 @pytest.mark.parametrize("chunks", [2, *(pytest.param(chunks, marks=pytest.mark.slow) for chunks in (0, 1, 3))])
@@ -461,7 +461,7 @@ def test_sender_survives_a_power_cut_after_every_chunk(chunks: int, monkeypatch:
     def chunk_under_load(reader: SnapshotReader) -> bytes:
         for _ in range(2):
             assert nodes.put(nodes[1], KEY, b"newest").result.succeeded
-            nodes[1].engine.flusher.flush(nodes[1].replica(), lambda: None)
+            nodes[1].engine.storage.flusher.flush(nodes[1].replica(), lambda: None)
             nodes.run()
         if next(sent) < chunks:
             return chunk(reader)

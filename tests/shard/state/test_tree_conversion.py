@@ -105,7 +105,7 @@ def test_checkpoint_in_the_middle_of_a_conversion_is_a_state_without_a_tree(monk
     monkeypatch.setattr(tree, "CONVERTED_NODES", 1)
     nodes = unconverted()
     node = nodes[1]
-    monkeypatch.setattr(node.engine.index_maintainer, "_continue", lambda: None)
+    monkeypatch.setattr(node.engine.storage.index_maintainer, "_continue", lambda: None)
     for _ in range(2):
         machine_of(node).table.records.tree.convert_some()
     nodes.ask(node, Delete(KEYS[0]))
@@ -231,10 +231,10 @@ def test_replay_that_fails_again_on_a_full_disk_causes_a_full_verification(monke
 def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.MonkeyPatch) -> None:
     """The running one has no tree. An idle replica would otherwise read all its keys at the next start."""
     nodes = unconverted()
-    node, maintainer = nodes[1], nodes[1].engine.index_maintainer
+    node, maintainer = nodes[1], nodes[1].engine.storage.index_maintainer
     with monkeypatch.context() as patch:
         patch.setattr(maintainer, "_continue", lambda: None)
-        node.engine.checkpointer.begin(node.replica())
+        node.engine.storage.checkpointer.begin(node.replica())
         maintainer._store_tree_nodes(node.replica(), machine_of(node))
     nodes.tick(30)
     assert not restart(nodes, node)

@@ -51,7 +51,7 @@ class BusyCluster(InProcessCluster):
         """Gives the disk of `node` only `ROOM_BYTES` for the growth of its database and its log."""
 
         def used() -> int:
-            return node.disk.size_of(node.replica().state.files.data_path) + node.engine.wal.stats.bytes
+            return node.disk.size_of(node.replica().state.files.data_path) + node.engine.log.wal.stats.bytes
 
         size = used() + ROOM_BYTES + self.settings.storage.disk_free_bytes_min
         self._measure = lambda: setattr(node, "disk_free", size - used())
@@ -77,7 +77,7 @@ class BusyCluster(InProcessCluster):
 
     def begin_backup(self) -> Callable[[], tuple[bytes, bool]]:
         """Begins a backup at the follower, and returns the function that reads its next piece."""
-        backups = self.follower.engine.backups
+        backups = self.follower.engine.storage.backups
         while not (copy := backups.on_make(MakeBackupCopyRequest(7, SHARD, 0)).copy):
             self.run()
         return lambda: backups.on_read(ReadBackupCopyRequest(7, SHARD, copy, backups.sent_bytes))
@@ -86,7 +86,7 @@ class BusyCluster(InProcessCluster):
         """Makes the leader begin a snapshot for the follower, which waits in `held_snapshots`."""
         self.away(self.follower)
         self.load(2)
-        self.leader.engine.checkpointer.begin(self.leader.replica())
+        self.leader.engine.storage.checkpointer.begin(self.leader.replica())
         self.tick(2)
         self.hold_snapshots = True
         self.follower.start()
@@ -124,7 +124,7 @@ def test_writes_are_not_slowed_on_a_disk_with_room(nodes: BusyCluster) -> None:
     """Every client finishes a write in every tick."""
     read = nodes.begin_backup()
     assert [CLIENTS] * 10 == [(read(), nodes.load())[1] for _ in range(10)]
-    assert [] == nodes.follower.engine.write_pacer.notices()
+    assert [] == nodes.follower.engine.storage.write_pacer.notices()
 
 
 @pytest.mark.slow
@@ -160,7 +160,7 @@ def test_stalled_backup_client_neither_holds_writes_nor_fills_the_disk(nodes: Bu
     with pytest.raises(PreconditionFailed, match="not read for a while"):
         read()
     nodes.follower.clock.advance_ms(INTERRUPTED_NS // 1_000_000)
-    assert [] == nodes.follower.engine.write_pacer.notices() + nodes.follower.engine.backups.notices()
+    assert [] == nodes.follower.engine.storage.write_pacer.notices() + nodes.follower.engine.storage.backups.notices()
     assert "disk_low" not in nodes.follower.observer.names()
 
 
@@ -179,15 +179,15 @@ def test_stalled_receiver_neither_holds_writes_nor_fills_the_disk(nodes: BusyClu
 @pytest.mark.slow
 def test_limit_ends_with_the_node_that_has_set_it(nodes: BusyCluster) -> None:
     """A sender that dies while it holds all writes back does so no longer."""
-    nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
+    nodes.leader.engine.storage.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
     assert 0 == nodes.load(PACE_TICKS - 1)
     assert nodes.load(3) >= 2 * CLIENTS
 
 
 def test_limit_of_one_node_does_not_lift_that_of_another(nodes: BusyCluster) -> None:
     """The sender with the least room decides."""
-    nodes.leader.engine.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
-    nodes.leader.engine.write_pacer.on_limit((nodes.leader.node, {SHARD: ROOM_BYTES}))
+    nodes.leader.engine.storage.write_pacer.on_limit((nodes.follower.node, {SHARD: 0}))
+    nodes.leader.engine.storage.write_pacer.on_limit((nodes.leader.node, {SHARD: ROOM_BYTES}))
     assert 0 == nodes.load()
 
 
@@ -197,7 +197,7 @@ def test_catalog_is_never_limited(nodes: BusyCluster) -> None:
     nodes.begin_snapshot()
     administer(nodes, nodes.leader.administration.change_setting("jobs.bytes-per-second", "1MiB"))
     nodes.load(2)
-    limited = {replica.shard for node in nodes for _, replica in node.engine.write_pacer._gates}
+    limited = {replica.shard for node in nodes for _, replica in node.engine.storage.write_pacer._gates}
     assert (True, False) == (SHARD in limited, CATALOG_SHARD in limited)
 
 
@@ -233,11 +233,11 @@ def test_sender_keeps_its_leadership_unless_it_is_stuck(nodes: BusyCluster, monk
 @pytest.mark.slow
 def test_full_sender_keeps_a_snapshot_whose_pages_were_replaced_before_it_began(nodes: BusyCluster) -> None:
     """The checkpoint retains those pages anyway, and a full node takes no newer one."""
-    nodes.leader.engine.checkpointer.begin(replica := nodes.leader.replica())
+    nodes.leader.engine.storage.checkpointer.begin(replica := nodes.leader.replica())
     nodes.load(4)
     assert replica.state.pages.retained_bytes() > 0
     nodes.leader.disk_free = 0
-    nodes.leader.engine.write_pacer.add_snapshot(replica, reader := replica.state.state_copies.open_snapshot())
+    nodes.leader.engine.storage.write_pacer.add_snapshot(replica, reader := replica.state.state_copies.open_snapshot())
     nodes.tick(2)
     assert reader.error is None
 
@@ -274,4 +274,4 @@ def test_deleted_values_take_no_allowance(nodes: BusyCluster) -> None:
 def test_write_above_the_limit_uses_up_the_next_ones(nodes: BusyCluster) -> None:
     """Otherwise one write would pass in every tick, however large it is."""
     limit = nodes.follower.node, {SHARD: 300}
-    assert 2 <= sum((nodes.leader.engine.write_pacer.on_limit(limit), nodes.load())[1] for _ in range(12)) <= 4
+    assert 2 <= sum((nodes.leader.engine.storage.write_pacer.on_limit(limit), nodes.load())[1] for _ in range(12)) <= 4

@@ -16,7 +16,7 @@ def created_watcher(node: InProcessNode) -> tuple[Watcher, Mock]:
     # Compiled code checks the types of the results.
     sink = Mock(**{name: Mock(return_value=None) for name in ("created", "changed", "progressed", "ended")})
     sink.accepts_events.return_value = True
-    watcher = node.engine.watches.open(WatchFilter(b"", None), sink)
+    watcher = node.engine.core.watches.open(WatchFilter(b"", None), sink)
     node.nodes.until(lambda: sink.created.called, "the watcher to start")
     return watcher, sink
 
@@ -24,7 +24,7 @@ def created_watcher(node: InProcessNode) -> tuple[Watcher, Mock]:
 def start_barrier(node: InProcessNode, watcher: Watcher) -> list[bool]:
     """Starts a barrier, and returns the list that gets its outcome."""
     outcomes: list[bool] = []
-    node.engine.watches.start_barrier(watcher, outcomes.append)
+    node.engine.core.watches.start_barrier(watcher, outcomes.append)
     return outcomes
 
 
@@ -83,7 +83,7 @@ def test_a_barrier_waits_for_every_shard_of_its_watcher() -> None:
     nodes.tick(2)
     assert [] == outcomes
     sink.accepts_events.return_value = True
-    node.engine.watches.resume(watcher)
+    node.engine.core.watches.resume(watcher)
     nodes.run()
     assert [True] == outcomes
 
@@ -101,7 +101,7 @@ def test_a_barrier_breaks_when_its_cursor_is_gone(cause: str) -> None:
     nodes.run()
     assert [] == outcomes
     if cause == "end":
-        node.engine.watches.end(watcher)
+        node.engine.core.watches.end(watcher)
     else:
         nodes.split()
     assert ([False], cause == "end") == (outcomes, watcher.ended)
@@ -116,4 +116,4 @@ def test_a_barrier_breaks_when_its_read_fails() -> None:
     nodes.hold_calls = lambda call: call.kind == FORWARD.number
     outcomes = start_barrier(node, watcher)
     nodes.until(lambda: bool(outcomes), "the read to time out")
-    assert ([False], False, []) == (outcomes, watcher.ended, node.engine.watches._feeds[SHARD].waits)
+    assert ([False], False, []) == (outcomes, watcher.ended, node.engine.core.watches._feeds[SHARD].waits)

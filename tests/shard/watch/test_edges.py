@@ -82,7 +82,7 @@ def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
     stream.ask(49, cancel=True)
     assert [] == stream.keys(49)
     stream.handler.cancel()
-    assert not node.engine.watches.watchers
+    assert not node.engine.core.watches.watchers
     stream = watching(node)
     assert put_many(nodes, 1, 1) == stream.keys()
 
@@ -97,9 +97,9 @@ def test_one_stream_leaves_watchers_to_others() -> None:
     assert 13 == [response.error.reason for response in greedy.read()].count("OVERLOADED")
     assert watching(node).last.created
     greedy.handler.cancel()
-    assert len(node.engine.watches.watchers) > 1
+    assert len(node.engine.core.watches.watchers) > 1
     nodes.run()
-    assert 1 == len(node.engine.watches.watchers)
+    assert 1 == len(node.engine.core.watches.watchers)
 
 
 def test_a_full_stream_gets_no_progress_marks() -> None:

@@ -42,7 +42,7 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
     """The changes of a whole batch reach watchers on another node in one round trip."""
     nodes = cluster()
     stream = watching(nodes[WITHOUT_REPLICA])
-    exchange = nodes[WITHOUT_REPLICA].engine.watches.fetcher
+    exchange = nodes[WITHOUT_REPLICA].engine.core.watches.fetcher
     asked, ask = set(), exchange._request_piece
     monkeypatch.setattr(exchange, "_request_piece", lambda fetch: asked.add(fetch.after) or ask(fetch))
     submit_puts(nodes[LEADER], 1500)
@@ -78,7 +78,7 @@ def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
     for _ in range(10):
         stream.ask(1, create=WatchCreate())
         stream.ask(1, cancel=True)
-    assert not node.engine.watches._feeds[SHARD].unconfirmed
+    assert not node.engine.core.watches._feeds[SHARD].unconfirmed
 
 
 @pytest.mark.slow

@@ -74,7 +74,7 @@ def test_a_follower_that_makes_no_progress_lags(nodes: InProcessCluster) -> None
     """Its history stops being current, as when its disk hangs."""
     begin_long_entry(nodes)
     nodes.tick(2)
-    histories = nodes[FOLLOWER].engine.watches.histories
+    histories = nodes[FOLLOWER].engine.core.watches.histories
     assert histories.current(SHARD) is not None
     with patch.object(nodes[FOLLOWER].scheduler, "step", lambda: False):
         nodes.tick(nodes.settings.raft.election_timeout_ticks + 2)

@@ -87,7 +87,7 @@ def test_a_restarted_node_borrows_the_history_of_another() -> None:
     nodes[FOLLOWER].stop()
     nodes[FOLLOWER].start()
     nodes.tick(3)
-    assert 0 == nodes[FOLLOWER].engine.watches.histories.held_bytes
+    assert 0 == nodes[FOLLOWER].engine.core.watches.histories.held_bytes
     assert keys == resumed(nodes[FOLLOWER], stream).keys()
 
 
@@ -98,7 +98,7 @@ def test_a_watcher_outlives_the_replica_under_it() -> None:
     stream = watching(nodes[FOLLOWER])
     keys = put_many(nodes, 2, 1)
     change(nodes, nodes[LEADER], "move", nodes[FOLLOWER], nodes[WITHOUT_REPLICA])
-    nodes.until(lambda: not nodes[FOLLOWER].engine.watches.histories.held_bytes, "the history to go")
+    nodes.until(lambda: not nodes[FOLLOWER].engine.core.watches.histories.held_bytes, "the history to go")
     keys += put_many(nodes, 2, 1)
     assert keys == stream.keys() + (resumed(nodes[FOLLOWER], stream).keys() if stream.last.ended else [])
 
@@ -112,7 +112,7 @@ def test_compacted_says_from_where_to_go_on(at: int) -> None:
     nodes = cluster(watch_history_bytes=100_000)
     position = watching(nodes[at]).last.position
     put_many(nodes, 20, 10_000)
-    assert all(node.engine.watches.histories.held_bytes <= 100_000 for node in nodes)
+    assert all(node.engine.core.watches.histories.held_bytes <= 100_000 for node in nodes)
     stream = watching(nodes[at], position=position)
     assert ("COMPACTED", []) == (stream.last.error.reason, stream.keys())
     assert put_many(nodes, 1, 1) == resumed(nodes[at], stream).keys()
@@ -331,4 +331,4 @@ def test_watchers_share_a_stream() -> None:
     assert [] == stream.keys()
     stream.ask(1, create=WatchCreate())
     assert "in use" in str(stream.finished)
-    assert not nodes[1].engine.watches.watchers
+    assert not nodes[1].engine.core.watches.watchers

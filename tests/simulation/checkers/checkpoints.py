@@ -145,8 +145,10 @@ class CheckpointChecker:
         for replica in engine.replicas.values() if engine is not None else ():
             live = replica.state._live
             if engine is not None and replica.state.database.is_open and isinstance(live, PagedEngine):
-                limit = max(engine.settings.retained_bytes_min, live.space()[0] // RETAINED_DIVISOR)
-                has_copy = any(each.replica is replica and each.is_retained for each in engine.backups._held.values())
+                limit = max(engine.core.env.settings.retained_bytes_min, live.space()[0] // RETAINED_DIVISOR)
+                has_copy = any(
+                    each.replica is replica and each.is_retained for each in engine.storage.backups._held.values()
+                )
                 if (retained := replica.state.pages.retained_bytes() if has_copy else live.retained_bytes()) > limit:
                     found.append(f"replica {replica.replica_id} retains {retained} bytes, at most {limit}")
         return found

@@ -151,7 +151,7 @@ class ClientCacheChecker:
 
     def on_hello(self, node: SimulatedNode, *, token: bytes, previous_token: bytes) -> None:
         """Checks that a node which has accepted the stream `token` has freed the copies of the one before."""
-        clients = node.engine.client_caches.clients
+        clients = node.engine.caching.client_caches.clients
         if token in clients and previous_token in clients and clients[previous_token].delegations:
             self._world.fail(
                 "cache: previous stream", f"node {node.node} keeps {clients[previous_token].usage.copies} copies"
@@ -160,7 +160,7 @@ class ClientCacheChecker:
     def on_tick(self, node: SimulatedNode) -> None:
         """Counts a tick for each write that the node's leaders hold back for caching clients."""
         self.ticks[node] += 1
-        for leader in node.engine.client_caches.leaders.values():
+        for leader in node.engine.caching.client_caches.leaders.values():
             # While resumed writes are queued, the others wait for the log, and not for clients.
             for request in leader.gate._waiting if leader.is_current and not leader.gate._resumed else ():
                 self._waited_ticks[leader.gate, request] += 1
@@ -177,7 +177,7 @@ class ClientCacheChecker:
         left = []
         for node in self._world.nodes.values():
             if node.engine is not None:
-                hub = node.engine.client_caches
+                hub = node.engine.caching.client_caches
                 counts = {
                     name: getattr(hub.totals, name)
                     for name in ("copies", "fetches", "cooldowns", "unsent_bytes", "clients")

@@ -156,7 +156,7 @@ class InvariantChecker:
     def wal_of(self, node: SimulatedNode) -> Wal | None:
         """Returns the node's log: the open one if the node runs, and otherwise the one on its disk."""
         engine = node.engine
-        return engine.wal if engine is not None else self._left.get(node.node)
+        return engine.log.wal if engine is not None else self._left.get(node.node)
 
     def configurations(self, replica: ReplicaId) -> list[Configuration]:
         """Returns the configurations that the replica knew when it last ran."""
@@ -269,7 +269,7 @@ class InvariantChecker:
             self._seen[replica.replica_id] = seen
             engine = node.engine
             assert engine is not None, "it has replicas"
-            self._wals[node.node] = engine.wal
+            self._wals[node.node] = engine.log.wal
         if replica.machine is not None:
             self._follow_changes(replica, replica.machine)
         if raft.term < seen.term or log.commit < seen.commit:
@@ -442,7 +442,7 @@ class InvariantChecker:
             del acknowledged[min(acknowledged)]
         engine = node.engine
         assert engine is not None, "nobody else sends"
-        if not entry_survives(node.disk, engine.wal, message.from_, message.index):
+        if not entry_survives(node.disk, engine.log.wal, message.from_, message.index):
             self._world.fail(
                 "promise before fsync",
                 f"replica {message.from_} on node {node.node} acknowledges {message.index}, which is not durable",
@@ -518,13 +518,13 @@ class InvariantChecker:
         """Checks that a node that has just started remembers everything that it promised before."""
         self._left.pop(node.node, None)
         if node.engine is not None and node.node in self._wals:
-            if node.flipped_segment in node.engine.wal._files.segments and not node.engine.wal.evacuating:
+            if node.flipped_segment in node.engine.log.wal._files.segments and not node.engine.log.wal.evacuating:
                 self._world.fail(
                     "unnoticed damage",
                     f"node {node.node} goes on with segment {node.flipped_segment}, where a bit flipped",
                 )
-            self._check_kept(node, node.engine.wal)
-            self._wals[node.node] = node.engine.wal
+            self._check_kept(node, node.engine.log.wal)
+            self._wals[node.node] = node.engine.log.wal
             self.look(node)
             self.compare()
 

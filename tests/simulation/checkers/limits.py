@@ -18,7 +18,7 @@ and clients write less than this in a few seconds. A log that is never collected
 
 def over_limits(engine: Engine) -> list[str]:
     """Returns a message for each queue, cache or log of the engine that exceeds its limit."""
-    settings, wal, found = engine.settings, engine.wal._config, []
+    settings, wal, found = engine.core.env.settings, engine.log.wal._config, []
 
     def hold(what: str, value: int, limit: int) -> None:
         if value > limit:
@@ -30,12 +30,12 @@ def over_limits(engine: Engine) -> list[str]:
         promises = sum(not ready.must_sync for _, ready in engine.log._batch)
         hold("promises held", promises, READIES_HELD_MAX)
         hold("readies held that must be synced", len(engine.log._batch) - promises, READIES_HELD_MAX)
-    hold("recent entries of all logs", engine.wal.cache.bytes_held, wal.cache_bytes_max)
+    hold("recent entries of all logs", engine.log.wal.cache.bytes_held, wal.cache_bytes_max)
     # Allow four times the bytes that trigger a checkpoint: as much again may arrive while one is written, and twice
     # that in the pause after it.
     held = len(engine.replicas) * 4 * (settings.storage.log_bytes_per_checkpoint + settings.storage.trailing_log_bytes)
-    hold("log", engine.wal.log_bytes, held + wal.retained_bytes_max + SEGMENTS_SPARE * wal.segment_bytes)
-    transfers = len(engine.snapshots._outgoing)
+    hold("log", engine.log.wal.log_bytes, held + wal.retained_bytes_max + SEGMENTS_SPARE * wal.segment_bytes)
+    transfers = len(engine.storage.snapshots._outgoing)
     hold("snapshots on their way out", transfers, settings.raft.snapshots_out_max)
     for replica in engine.replicas.values():
         raft, name = replica.raft, f"replica {replica.replica_id}, "

@@ -29,7 +29,7 @@ class QuiescenceChecker:
         """Counts how long each quiesced replica has been cut off, and fails the run if that is too long. Call it before
         each tick.
         """
-        world, settings = self._world, engine.settings
+        world, settings = self._world, engine.core.env.settings
         before, self._cut_off_ticks = self._cut_off_ticks, {}
         for replica in engine.replicas.values():
             if not replica.is_quiesced:

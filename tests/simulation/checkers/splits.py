@@ -147,7 +147,7 @@ class SplitChecker:
         if self.metadata is not None and engine.metadata.epoch > self.metadata.epoch:
             self.metadata = engine.metadata
             self._check_metadata(node, engine.metadata)
-        for copy in engine.splitter.split_copies.values():
+        for copy in engine.topology.splitter.split_copies.values():
             if copy._gate.blocks_all:
                 last = copy._last_step
                 step = "closing" if last.is_closing else "paused" if last.compared is None else "comparing"

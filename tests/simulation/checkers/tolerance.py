@@ -91,8 +91,8 @@ def _deny_snapshots(world: World, node: SimulatedNode, *, full: list[SimulatedNo
 
 def _checkpoint(node: SimulatedNode, shard: ShardId) -> None:
     replica = node.engine.local(shard)
-    if replica is not None and replica.machine is not None and not node.engine.checkpointer.running:
-        node.engine.checkpointer.begin(replica)
+    if replica is not None and replica.machine is not None and not node.engine.storage.checkpointer.running:
+        node.engine.storage.checkpointer.begin(replica)
 
 
 def _claims_tolerance(world: World) -> bool:

@@ -204,7 +204,7 @@ class DamageBudget:
             offsets = [batch.header.offset for batch in lost if batch.path == path]
             self._world.note(node.node, f"damaged {path} {offsets[:1]}..{offsets[-1:]}")
         self._world.checker.count("damage while it runs" if node.server is not None else "damage while it is down")
-        current = node.engine.wal._tail.current if node.engine is not None else None
+        current = node.engine.log.wal._tail.current if node.engine is not None else None
         if current is not None and not node.disk.exists(current.path):
             # Otherwise all its further writes would be lost too, which no budget allows.
             node.end("its open segment is gone", "kill", 1)

@@ -187,7 +187,7 @@ def _cancel_splits(world: World) -> None:
     for job in node.engine.metadata.open_jobs():
         if isinstance(job.spec, SplitSpec) and job.state is JobState.RUNNING:
             cancel = partial(cancel_job, job_id=job.id, now_ms=node.clock.wall_ms())
-            world.after(0, partial(node.engine.replicated_metadata.update, cancel, lambda _: None), node=node)
+            world.after(0, partial(node.engine.topology.replicated_metadata.update, cancel, lambda _: None), node=node)
 
 
 def _visit(world: World, node: NodeId) -> None:
@@ -276,8 +276,8 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
             replica.raft.campaign(node.clock.monotonic_ns())
             engine.ready_queue.add(replica)
         case "checkpoint":
-            if replica.machine is not None and not engine.checkpointer.running:
-                engine.checkpointer.begin(replica)
+            if replica.machine is not None and not engine.storage.checkpointer.running:
+                engine.storage.checkpointer.begin(replica)
         case "lose state":
             engine.lifecycle.rebuild(replica, "simulated")
         case "refuse state":
@@ -292,7 +292,7 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
         case "transfer":
             if replica.is_leader:
                 try:
-                    engine.leader_transfers.transfer(replica)
+                    engine.core.leader_transfers.transfer(replica)
                 except (PreconditionFailed, RaftCacheError):
                     pass
         case _:
@@ -335,8 +335,8 @@ def _flip_in_log(node: SimulatedNode, number: int) -> None:
     engine = node.engine
     if engine is None:
         return
-    proven = engine.wal._tail.durable_watermark
-    segment = engine.wal._files.segments.get(proven >> OFFSET_BITS)
+    proven = engine.log.wal._tail.durable_watermark
+    segment = engine.log.wal._files.segments.get(proven >> OFFSET_BITS)
     offset = proven & ((1 << OFFSET_BITS) - 1)
     if segment is None or offset <= SEGMENT_HEADER_BYTES:
         return

@@ -284,7 +284,7 @@ def test_a_backup_copy_is_overdue_only_if_its_node_forgot_it() -> None:
     """A backup copy may retain more than a checkpoint. The checker reports one that its node has lost track of."""
     world = started(calm_plan(with_settings(EngineSettings(), retained_bytes_min=1)))
     node = follower_of(world)
-    backups, replica = node.engine.backups, node.engine.local(SHARD)
+    backups, replica = node.engine.storage.backups, node.engine.local(SHARD)
     advance_until(world, lambda: backups.on_make(MakeBackupCopyRequest(1, SHARD, index_min=1)).copy)
     write(world, 20)
     world.run_until(world.now_ns + 5_000 * NS_PER_MS)

@@ -51,7 +51,7 @@ class ExpiryIndexWorkload(Feature):
         for node in self.world.nodes.values():
             for replica in node.engine.replicas.values() if node.engine is not None else ():
                 if replica.is_open and not replica.stopped:
-                    node.engine.checkpointer.request(replica)
+                    node.engine.storage.checkpointer.request(replica)
                     for key, segment in list(segments(replica.machine.table).items())[-1:] if self._harm else ():
                         replica.machine.table.records.set(key, HARMS[self._harm](key, segment))
                         self.world.checker.count(f"{self._harm} expiry segments")

@@ -135,7 +135,7 @@ class JobWorkload(Feature):
             if isinstance(outcome, RaftCacheError):
                 self.world.checker.count("job: refused")
 
-        self.world.after(0, partial(through.engine.replicated_metadata.update, transform, done), node=through)
+        self.world.after(0, partial(through.engine.topology.replicated_metadata.update, transform, done), node=through)
 
     # --- What must hold -------------------------------------------------------------------------------------------------
 
@@ -200,7 +200,7 @@ def _stays_for_balance(world: World, shard: ShardMetadata, node: NodeId) -> bool
     """
     shards = newest_metadata(world).shards.values()
     led = {each.shard for each in shards if each.replicas[0].node == node} - {CATALOG_SHARD}
-    parts = [each.engine.controller.parts for each in world.nodes.values() if each.engine is not None]
+    parts = [each.engine.topology.controller.parts for each in world.nodes.values() if each.engine is not None]
     measured = [stats for each in parts if each and each.balancer for stats in each.balancer._stats.shards.items()]
     loads = [(round(stats.load), number) for number, stats in measured if number in led and stats.sender == node]
     return shard.shard == CATALOG_SHARD or (bool(loads) and shard.shard == max(loads)[1])

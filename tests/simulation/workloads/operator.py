@@ -102,7 +102,7 @@ class Operator:
                 deadline_ns = through.clock.monotonic_ns() + 1_000 * NS_PER_MS
                 through.network.request(entry.node, JOIN_CLUSTER.number, payload, lambda _: None, deadline_ns)
 
-        engine.replicated_metadata.update(joined, tell)
+        engine.topology.replicated_metadata.update(joined, tell)
 
     def _transfer(self, node: SimulatedNode) -> None:
         """Transfers a random leadership away from the node."""
@@ -111,7 +111,7 @@ class Operator:
         led = [replica for replica in engine.replicas.values() if replica.is_leader]
         if led:
             replica = self._random.choice(led)
-            if engine.leader_transfers.transfer(replica) != NO_REPLICA:
+            if engine.core.leader_transfers.transfer(replica) != NO_REPLICA:
                 self.transfers += 1
 
     def _change(self, through: SimulatedNode) -> None:
@@ -129,7 +129,7 @@ class Operator:
             if isinstance(outcome, ClusterMetadata):
                 self.changes += 1
 
-        engine.replicated_metadata.update(transform, done)
+        engine.topology.replicated_metadata.update(transform, done)
 
     def _changed(self, metadata: ClusterMetadata, shard_id: ShardId, action: str, seed: float) -> ClusterMetadata:
         """Returns the metadata with the change begun. It must be pure, so all random choices come from `seed`."""

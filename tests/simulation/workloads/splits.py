@@ -131,7 +131,9 @@ class SplitWorkload(Feature):
         if lo + SLOTS_MIN <= at <= hi - SLOTS_MIN:
             spec, now_ms = SplitSpec(shard, Slot(at)), through.clock.wall_ms()
             submit = partial(submit_job, spec=spec, origin=OPERATOR, now_ms=now_ms)
-            self.world.after(0, partial(through.engine.replicated_metadata.update, submit, _ignore), node=through)
+            self.world.after(
+                0, partial(through.engine.topology.replicated_metadata.update, submit, _ignore), node=through
+            )
 
     def _on_step(self, step: str, node: SimulatedNode) -> None:
         self._duplicate_commands(step)
@@ -152,9 +154,11 @@ class SplitWorkload(Feature):
         commands: list[tuple[ShardId, Operation]] = []
         for engine in [node.engine for node in self.world.nodes.values() if node.engine is not None]:
             commands += [
-                each for copy in engine.splitter.split_copies.values() for each in copy._imports.unconfirmed.items()
+                each
+                for copy in engine.topology.splitter.split_copies.values()
+                for each in copy._imports.unconfirmed.items()
             ]
-            for shard in engine.splitter._openings if step == "closed" else ():
+            for shard in engine.topology.splitter._openings if step == "closed" else ():
                 replica = engine.local(shard)
                 if replica is not None and replica.machine is not None and not replica.is_open:
                     commands += open_commands(replica.machine, 0).items()

@@ -153,10 +153,10 @@ class WatchAttempt:
         if engine is None or self.generation != self.node.generation:
             return
         if self._watcher is not None:
-            (engine.watches.resume if self._is_open else engine.watches.end)(self._watcher)
+            (engine.core.watches.resume if self._is_open else engine.core.watches.end)(self._watcher)
         elif self._is_open:
             try:
-                self._watcher = engine.watches.open(
+                self._watcher = engine.core.watches.open(
                     follower.selection, self, position=follower.position, progress_ms=300
                 )
             except RaftCacheError as refusal:

@@ -124,7 +124,7 @@ class _Stream:
         self._unread: deque[bytes | None] = deque()
         """The responses in the client's socket. None stands for the end of the stream."""
         gateway = Gateway(node.server, build_routes(node.server, ""), node.clock, LimitsSection(), GatewaySettings())
-        self._handler = CacheStream(gateway, lambda: node.engine.client_caches, call_of("Cache", b""), self)
+        self._handler = CacheStream(gateway, lambda: node.engine.caching.client_caches, call_of("Cache", b""), self)
         self.write([protocol.hello(self.token)])
         self._to_node(partial(self._world.caches.on_hello, node, token=self.token, previous_token=previous_token))
 

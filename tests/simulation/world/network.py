@@ -244,7 +244,7 @@ class _SnapshotTransfer:
             if self._incoming is None:
                 self._receiver_generation = peer.generation
                 with peer.offered(self._shard, self._reader.size):
-                    self._incoming = peer.server.engine.snapshots.receive(
+                    self._incoming = peer.server.engine.storage.snapshots.receive(
                         self._sender.node, self._shard, self._message, size=self._reader.size
                     )
             self._incoming.add(chunk)

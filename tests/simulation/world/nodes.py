@@ -386,14 +386,14 @@ class SimulatedNode:
             self.world.caches.on_tick(self)
             self.disk_space.on_tick()
             if plan.mid_entry_pauses:
-                self.server.engine.checkpoint_space._measure = self._draw_allowance
+                self.server.engine.storage.checkpoint_space._measure = self._draw_allowance
             if plan.stores_trees_late:
                 self._hold_trees(self.server.engine)
             self.server.engine.tick()
 
     def _hold_trees(self, engine: Engine) -> None:
         """Keeps a process from storing its Merkle trees, from its first tick until a random one about 5 s later."""
-        maintainer = engine.index_maintainer
+        maintainer = engine.storage.index_maintainer
         if engine is not self._ticked_engine:
             self._ticked_engine = engine
             maintainer._must_store_tree = lambda machine: False

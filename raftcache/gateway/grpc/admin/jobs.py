@@ -19,7 +19,7 @@ from raftcache.model.ids import NodeId, ShardId, Slot
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import SubmitResult
-from raftcache.node.job_progress import JobProgress
+from raftcache.node.topology.job_progress import JobProgress
 from raftcache.telemetry.events import redact_keys
 
 RELEASE_CHARACTERS_MAX = 64

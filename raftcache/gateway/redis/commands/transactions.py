@@ -77,7 +77,7 @@ def _with_current_revisions(client: RedisClient, watched: dict[bytes, bytes]) ->
     namespace = namespaces.pop()
     shard = client.env.gateway.routes.slot_owners()[slot_in(namespace, next(iter(tags)))]
     since = {key: tag.revision for key, tag in tags.items()}
-    if (revision := engine.watches.histories.absent_through(shard, namespace, since)) is None:
+    if (revision := engine.core.watches.histories.absent_through(shard, namespace, since)) is None:
         return watched
     for tag in tags.values():
         tag.revision = max(tag.revision, revision)

@@ -84,7 +84,7 @@ class DatabaseFeed:
             return
         if self._watcher is None:
             with suppress(RaftCacheError):
-                hub = self._env.node.require_engine().watches
+                hub = self._env.node.require_engine().core.watches
                 self._watcher = hub, hub.open(WatchFilter(b"", None, number, tuple(ChangeKind)), self)
         if now_ns < self._probe_due_ns:
             return

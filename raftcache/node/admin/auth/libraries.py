@@ -10,8 +10,8 @@ from raftcache.errors import Unavailable
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.auth.table_updater import AuthChange
 from raftcache.node.admin.peer_client import PeerClient, wait_for_callback
-from raftcache.node.namespace_sync import ADOPTION_TIMEOUT_NS
 from raftcache.node.node import Node
+from raftcache.node.topology.namespace_sync import ADOPTION_TIMEOUT_NS
 
 
 class LibraryAdmin:
@@ -53,7 +53,10 @@ class LibraryAdmin:
                 f"user {user} has no library {', '.join(map(repr, missing))}: `raftcache auth user show {user}` lists "
                 "the user's own libraries, and FUNCTION DELETE deletes a shared one"
             )
-        sync, numbers = self._node.require_engine().namespace_sync, [each.number for each in listed.by_name.values()]
+        sync, numbers = (
+            self._node.require_engine().topology.namespace_sync,
+            [each.number for each in listed.by_name.values()],
+        )
         deadline_ns = self._node.clock.monotonic_ns() + ADOPTION_TIMEOUT_NS
         try:
             await wait_for_callback(partial(sync.await_adoption, listed.epoch, numbers, deadline_ns, by_leaders=True))

@@ -112,7 +112,9 @@ class AuthTableUpdater:
                     self._node.env.observer.event("access_changed", what=done, by=user or "anybody")
                 finish(outcome)
 
-            self._node.require_engine().replicated_metadata.update(transform, on_updated, author=caller.change_author())
+            self._node.require_engine().topology.replicated_metadata.update(
+                transform, on_updated, author=caller.change_author()
+            )
 
         metadata: ClusterMetadata = await wait_for_callback(start)
         description = done if changed else f"{unchanged}: nothing to do"

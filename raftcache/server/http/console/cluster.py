@@ -13,9 +13,9 @@ from raftcache.model.ids import CATALOG_SHARD, cluster_id_in_realm
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
 from raftcache.node.admin.model import ClusterInfo, NamespaceInfo, NodeInfo, ShardInfo
-from raftcache.node.job_progress import JobProgress, SnapshotProgress
 from raftcache.node.node import Node
 from raftcache.node.status import CONNECT_TICKS
+from raftcache.node.topology.job_progress import JobProgress, SnapshotProgress
 from raftcache.statemachine.tables.namespaces import UNLIMITED
 from raftcache.telemetry.events import (
     LIMIT_DEFAULT,

@@ -118,7 +118,7 @@ class KeyBrowser:
     async def _list(self, namespace: int, within: KeyRange, start: bytes, limit: int) -> KeyListing:
         """Returns up to `limit` keys of a range from the stored key `start` on, merged from all shards of a namespace."""
         engine = self._node.require_engine()
-        shards = sorted(engine.namespace_sync.shards_of(namespace))
+        shards = sorted(engine.topology.namespace_sync.shards_of(namespace))
         for shard in shards:
             if engine.registry.known_leader(shard) is None:
                 engine.router.invalidate_leader(shard)  # This looks for all unknown leaders at the same time.

@@ -163,7 +163,9 @@ class LoadRecorder:
             "memory_used_bytes": self._memory_used(),
             "memory_free_bytes": env.memory_free(),
             "disk_free_bytes": env.disk_free(),
-            "disk_room_bytes": key_room_bytes(env, engine.registry, log_bytes=engine.wal.log_bytes) if engine else 0,
+            "disk_room_bytes": key_room_bytes(env, engine.registry, log_bytes=engine.log.wal.log_bytes)
+            if engine
+            else 0,
         }
 
     def _latencies(self) -> dict[str, float | None]:

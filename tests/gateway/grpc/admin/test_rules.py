@@ -300,7 +300,7 @@ def test_change_of_unknown_outcome_is_audited_as_such(monkeypatch: pytest.Monkey
     """A change whose write reached a leader that then lost its majority is not recorded as failed."""
     cluster = AuthCluster(monkeypatch)
     root, leader = cluster.enable(), cluster.nodes.lead(CATALOG_SHARD)
-    document = leader.engine.replicated_metadata
+    document = leader.engine.topology.replicated_metadata
     write = document._write
 
     def write_alone(*arguments: Any) -> None:

@@ -301,7 +301,7 @@ def test_a_node_without_replicas_serves_waiters_until_it_is_removed() -> None:
     servers.connect(servers.nodes[1]).call("RPUSH q a")
     assert [[b"q", b"a"]] == first.replies(1)
     metadata = extra.engine.metadata
-    extra.engine.metadata_cache.adopt(replace(without_node(metadata, extra.node), epoch=metadata.epoch + 1))
+    extra.engine.topology.metadata_cache.adopt(replace(without_node(metadata, extra.node), epoch=metadata.epoch + 1))
     assert second.replies(1)[0].startswith("TRYAGAIN")
 
 

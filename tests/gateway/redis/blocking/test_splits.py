@@ -35,7 +35,7 @@ def test_a_blocked_client_is_woken_before_the_catalog_has_recorded_the_split() -
     nodes, pusher = servers.nodes, servers.connect()
     waiter = block(servers.connect(nodes[3]), "BLPOP foo 0")
     servers.close_shard()
-    nodes[2].engine.splitter._recording.add(SHARD)  # As if its update of the metadata got no response.
+    nodes[2].engine.topology.splitter._recording.add(SHARD)  # As if its update of the metadata got no response.
     listed = nodes[3].engine.metadata
     servers.by_node[nodes[3]]._blocked._epoch = listed.epoch  # As if its timer had run during the copy.
     servers.release_held()

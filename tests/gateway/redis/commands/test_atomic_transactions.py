@@ -11,7 +11,7 @@ from raftcache.formats.feature_level import REFILLS
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.tracking.feed import DatabaseFeed
 from raftcache.model.ids import ShardId
-from raftcache.node.namespace_sync import REFILL_NS_MAX
+from raftcache.node.topology.namespace_sync import REFILL_NS_MAX
 from raftcache.redis.execution.scheduler import BatchScheduler
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import (
@@ -205,7 +205,7 @@ def test_a_refill_whose_node_has_died_leaves_the_database_and_is_dropped() -> No
     servers.drop_timers(node)
     assert b"old" == servers.connect(leader).call("GET k0")
     assert 3 == len(namespaces(servers))
-    since = leader.engine.namespace_sync._refills_since_ns
+    since = leader.engine.topology.namespace_sync._refills_since_ns
     since |= {name: at_ns - REFILL_NS_MAX for name, at_ns in since.items()}
     servers.until(lambda: namespaces(servers) == ["default", "redis-0"])
 

@@ -119,7 +119,7 @@ def test_a_flush_that_has_not_reached_the_shards_gets_no_reply() -> None:
     assert len({servers.nodes.lead(ShardId(shard)) for shard in range(4)}) > 1
     servers.nodes.lose_answers = lambda call: call.kind == NAMESPACE_USAGE.number
     for node in servers.nodes:
-        node.engine.namespace_sync._update_leaders = lambda replicas: None
+        node.engine.topology.namespace_sync._update_leaders = lambda replicas: None
     assert servers.connect().times_out("FLUSHDB")
 
 
@@ -201,7 +201,7 @@ def test_swapdb_exchanges_the_keys_for_all_clients(kind: str) -> None:
 def test_a_swap_does_not_wait_twice_behind_its_authors_changes() -> None:
     """They always take 7 s, which is longer than the suspension of the databases lasts."""
     servers = RedisServers(1)
-    wire, queue = servers.connect(servers.nodes[1]), servers.nodes[1].engine.replicated_metadata._queue
+    wire, queue = servers.connect(servers.nodes[1]), servers.nodes[1].engine.topology.replicated_metadata._queue
     numbers = count()
     for tick in range(120):
         while len(queue._waiting) < 7:
@@ -248,7 +248,7 @@ def test_a_watch_tells_apart_equal_revisions_of_swapped_databases() -> None:
     servers = RedisServers(shards=2, kind="pinned")
     wire, _ = two_databases(servers)
     numbers = [each.number for each in wire.connection.client.services.databases.existing().values()]
-    assert 2 == len({min(servers.nodes[1].engine.namespace_sync.shards_of(number)) for number in numbers})
+    assert 2 == len({min(servers.nodes[1].engine.topology.namespace_sync.shards_of(number)) for number in numbers})
     assert None is wire.pipeline("WATCH k", "SWAPDB 0 1", "MULTI", "DEL k", "EXEC")[-1]
 
 
@@ -302,7 +302,7 @@ def test_a_swap_whose_response_is_lost_applies_once(is_flushed: bool) -> None:
     """After a flush the retry cannot tell, and reports no refusal. New fencing tokens lie above the old ones."""
     servers = RedisServers(1)
     node = servers.nodes[1]
-    wire, other, document = servers.connect(node), servers.connect(node), node.engine.replicated_metadata
+    wire, other, document = servers.connect(node), servers.connect(node), node.engine.topology.replicated_metadata
     other.pipeline("SET k zero", "SELECT 1", "SET k one")
     write, revision, callbacks = document._write, node.replica().machine.revision, []
 
@@ -387,7 +387,7 @@ def test_a_watcher_ends_before_the_first_change_of_the_other_database() -> None:
         accepts_events=lambda: True, **{f"{name}.return_value": None for name in ("created", "changed", "ended")}
     )
     number = zero.connection.client.services.databases.number_of("redis-0")
-    servers.nodes.lead().engine.watches.open(WatchFilter(b"", None, number), sink)
+    servers.nodes.lead().engine.core.watches.open(WatchFilter(b"", None, number), sink)
     servers.until(lambda: sink.created.called)
     one.pipeline("SWAPDB 0 1", "SET k secret")
     servers.until(lambda: sink.ended.called)

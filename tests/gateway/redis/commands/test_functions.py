@@ -17,7 +17,7 @@ from raftcache.catalog import libraries as limits
 from raftcache.catalog.libraries import Library, restored_libraries, without_orphans
 from raftcache.config.settings import RedisSection
 from raftcache.errors import OutcomeUnknown
-from raftcache.node.namespace_sync import REPEATED_WAITS_MAX
+from raftcache.node.topology.namespace_sync import REPEATED_WAITS_MAX
 from raftcache.rdb.encoding import encode_length, encode_string, seal_payload
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
 from raftcache.shard.rpc.messages import ADOPT_NAMESPACES
@@ -78,7 +78,7 @@ def test_a_node_that_has_missed_a_change_runs_no_old_code(call: str, monkeypatch
     wire, other = servers.connect(deaf), servers.connect(servers.nodes.lead())
     other.call(load(library("return 1", flags="'no-writes'")))
     assert 1 == wire.call(call)
-    monkeypatch.setattr(deaf.server.engine.replicated_metadata._cache, "adopt", lambda _: None)
+    monkeypatch.setattr(deaf.server.engine.topology.replicated_metadata._cache, "adopt", lambda _: None)
     other.call(load(library("return 2", flags="'no-writes'")))
     assert b"return 1" in deaf.server.engine.metadata.libraries["0/lib"].source
     assert 2 == wire.call(call)
@@ -113,7 +113,7 @@ def test_a_change_waits_for_the_leader_of_each_database() -> None:
 def test_a_change_whose_response_is_lost_does_not_fail_on_its_own_effect(command: list[bytes], reply: bytes) -> None:
     """The second attempt finds the library loaded, or deleted."""
     servers = RedisServers(1)
-    wire, document = servers.connect(servers.nodes[1]), servers.nodes[1].server.engine.replicated_metadata
+    wire, document = servers.connect(servers.nodes[1]), servers.nodes[1].server.engine.topology.replicated_metadata
     wire.call(load(library()))
     write = document._write
     document._write = lambda old, new, done: write(old, new, lambda _: done(OutcomeUnknown("the response was lost")))

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.catalog.jobs import JobState
 from raftcache.controller.quota_allocator import QuotaAllocator
-from raftcache.node.namespace_sync import NamespaceSync
+from raftcache.node.topology.namespace_sync import NamespaceSync
 from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.blocked_clients import pass_ticks
 from tests.framework.gateway.redis_servers import BOTH_KINDS, Wire, opened, script

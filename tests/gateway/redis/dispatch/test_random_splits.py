@@ -64,7 +64,7 @@ def test_each_command_takes_effect_once_and_gets_no_error(seed: int) -> None:
                 replicas = [(node, replica) for node in nodes if (replica := node.engine.local(moved))]
                 for node, replica in replicas:
                     if replica.is_leader:
-                        node.engine.leader_transfers.transfer(replica, chance.choice(replicas)[1].replica_id)
+                        node.engine.core.leader_transfers.transfer(replica, chance.choice(replicas)[1].replica_id)
             if nodes.held and chance.random() < 0.3:
                 nodes.let_go(nodes.held.pop(chance.randrange(len(nodes.held))))
             servers.tick()

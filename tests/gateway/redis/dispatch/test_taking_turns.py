@@ -316,7 +316,7 @@ def test_queued_event_flags_need_the_right_when_their_turn_comes() -> None:
     """The revocation has overtaken the CONFIG SET."""
     servers = SecuredServers()
     wire = servers.signed_in("ada", "admin")
-    servers.nodes[1].engine.replicated_metadata._queue.add((9, 9), user_author("ada"), lambda _: None)
+    servers.nodes[1].engine.topology.replicated_metadata._queue.add((9, 9), user_author("ada"), lambda _: None)
     wire.send("CONFIG SET notify-keyspace-events KEA")
     servers.tick()
     servers.auth.set_roles("ada", "readonly")

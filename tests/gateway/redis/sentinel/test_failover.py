@@ -120,14 +120,14 @@ def test_a_killed_master_is_replaced_at_once_and_for_good(servers: RedisServers)
 @pytest.mark.slow
 def test_a_stopping_master_is_named_no_longer(servers: RedisServers) -> None:
     """Its clients ask as soon as it closes their connections, which is before the next poll."""
-    servers.nodes[1].engine.leader_transfers.drain()
+    servers.nodes[1].engine.core.leader_transfers.drain()
     assert [2, 2, 2] == named(servers, 3, 2, 1)
 
 
 @pytest.mark.slow
 def test_a_drained_master_is_replaced(servers: RedisServers) -> None:
     """An operator drains a node before maintenance."""
-    cache, node = servers.nodes[1].engine.metadata_cache, servers.nodes[1].node
+    cache, node = servers.nodes[1].engine.topology.metadata_cache, servers.nodes[1].node
     metadata = servers.nodes[1].engine.metadata
     drained = {**metadata.nodes, node: replace(metadata.nodes[node], state=NodeState.DRAINED)}
     cache.adopt(replace(metadata, nodes=drained, epoch=metadata.epoch + 1))

@@ -123,7 +123,7 @@ def test_a_flush_invalidates_all_keys_of_its_readers(monkeypatch: pytest.MonkeyP
     services = reader.wire.connection.client.services
     listed = services.databases.catalog.cached()
     monkeypatch.setattr(services.databases.catalog, "cached", lambda: listed)
-    services.env.node.require_engine().watches._checking = True
+    services.env.node.require_engine().core.watches._checking = True
     writer.call("FLUSHDB")
     assert None in reader.take(12)
     assert [] == bystander.take(0)

@@ -177,7 +177,7 @@ def test_the_table_is_bounded_and_ends_with_the_last_client() -> None:
     reader.wire.close()
     servers.until(lambda: not client.tracker._checking)
     assert (0, 0, {}) == (client.held_bytes, client.tracker.table.held_bytes, client.tracker.table._expiring)
-    assert {} == servers.nodes[1].engine.watches.watchers
+    assert {} == servers.nodes[1].engine.core.watches.watchers
 
 
 def test_messages_are_bounded() -> None:

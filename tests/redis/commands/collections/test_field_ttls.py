@@ -327,7 +327,7 @@ def test_removal_keeps_up_with_large_writes() -> None:
     wire.pipeline("HSET h kept 1", hsetex(b"h", 1, range(-2 * count, 0)))
     pass_ms(servers, 1)
     for step in range(8):
-        node.engine.expiry.tick()
+        node.engine.caching.expiry.tick()
         wire.received.clear()
         wire.send(hsetex(b"h", 1, range(step * count, (step + 1) * count)))
         while not wire.received:
@@ -377,7 +377,7 @@ def test_ttls_outlast_a_restart_and_a_wrong_clock() -> None:
     end_ns = servers.nodes.lead().clock.monotonic_ns() + 12 * 10**9
     witness = servers.nodes.lead().clock
     servers.nodes.tick(2)
-    node.engine.checkpointer.begin(node.replica())
+    node.engine.storage.checkpointer.begin(node.replica())
     servers.nodes.tick(12)
     node.crash()
     node.clock.jump_wall_ms(86_400_000)

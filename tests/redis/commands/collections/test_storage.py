@@ -288,11 +288,11 @@ def test_garbage_is_deleted_across_snapshots_and_restarts() -> None:
     fill(wire, b"kept", 50)
     pages = leader.replica().machine.keys_in(PAGES)
     fill(wire, b"gone", 3 * DELETED_AT_ONCE_MAX)
-    leader.engine.page_gc._in_flight.add(leader.replica())
+    leader.engine.caching.page_gc._in_flight.add(leader.replica())
     wire.call("DEL gone")
     garbage = leader.replica().machine.first_keys(GARBAGE, 1)
     nodes.ask(leader, CollectGarbage(leader.replica().raft.term, garbage, 100), shard=SHARD)
-    leader.engine.checkpointer.begin(leader.replica())
+    leader.engine.storage.checkpointer.begin(leader.replica())
     nodes.tick(12)
     late.start()
     nodes.until(nodes.caught_up, "the snapshot")
@@ -376,14 +376,14 @@ def test_the_deletion_of_pages_stops_when_a_restore_begins(servers: RedisServers
     wire, leader = servers.connect(), servers.nodes.lead()
     engine, replica = leader.engine, leader.replica()
     fill(wire, b"gone", 3 * DELETED_AT_ONCE_MAX)
-    engine.page_gc._in_flight.add(replica)
+    engine.caching.page_gc._in_flight.add(replica)
     wire.call("DEL gone")
     step = CollectGarbage(replica.raft.term, replica.machine.first_keys(GARBAGE, 1), 1)
     result = servers.nodes.ask(leader, step, shard=SHARD)
     engine.registry.restoring = True
-    engine.page_gc._continue(replica, result)
+    engine.caching.page_gc._continue(replica, result)
     engine.registry.restoring = False
-    assert not engine.page_gc._in_flight
+    assert not engine.caching.page_gc._in_flight
 
 
 @pytest.mark.slow

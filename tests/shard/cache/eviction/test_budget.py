@@ -274,5 +274,5 @@ def test_sampling_stops_when_the_settings_protect_other_keys() -> None:
     cache.nodes.tick(DIVIDE_EVERY_TICKS)
     cache.set("lru")
     node = cache.nodes.lead()
-    node.engine.evictions._sampling.request(node.replica(), cache.table, CACHE, len(COLD))
+    node.engine.caching.evictions._sampling.request(node.replica(), cache.table, CACHE, len(COLD))
     assert not all(node.scheduler.step() for _ in range(1000))

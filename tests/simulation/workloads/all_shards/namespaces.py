@@ -189,7 +189,7 @@ class NamespaceWorkload(SequentialWorkload):
         async def look_up(name: str, node: Node) -> tuple[Namespace, str]:
             """Returns what `NamespaceAdmin.describe` would, which needs an event loop."""
             namespace, changes = (await PeerClient(node).read_metadata()).namespaces.named(name), 0
-            for shard in node.require_engine().namespace_sync.shards_of(namespace.number):
+            for shard in node.require_engine().topology.namespace_sync.shards_of(namespace.number):
                 for _, leader in self.world.leaders_of(shard)[:1]:
                     changes += leader.machine.namespaces.stats.get(namespace.number, NamespaceStats()).changes
             return namespace, _version(namespace, changes)

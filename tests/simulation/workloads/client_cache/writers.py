@@ -110,7 +110,9 @@ class CacheWriters(Feature):
 
         if nodes := [node for node in self.world.reachable() if node.engine is not None]:
             node = self.random.choice(nodes)
-            self.world.after(0, partial(node.engine.replicated_metadata.update, changed, lambda _: None), node=node)
+            self.world.after(
+                0, partial(node.engine.topology.replicated_metadata.update, changed, lambda _: None), node=node
+            )
         exists = any(NAMESPACE in names for names in self.world.caches.namespaces.values())
         self.later(self._scenario.drop_ms_max if exists else 1_000, self._replace_namespace)
 

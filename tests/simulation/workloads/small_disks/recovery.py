@@ -131,5 +131,5 @@ class SmallDiskWorkload(SequentialWorkload):
 
     def _refusals(self) -> Iterator[str]:
         for node in self.world.nodes.values():
-            if reason := "it is down" if node.engine is None else node.engine.space_guard.write_refusal:
+            if reason := "it is down" if node.engine is None else node.engine.core.space_guard.write_refusal:
                 yield f"node {node.node}: {reason}"

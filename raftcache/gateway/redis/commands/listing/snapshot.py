@@ -155,7 +155,10 @@ class SnapshotListing:
             engine = self._client.env.node.require_engine()
             position = WatchPosition(engine.metadata.cluster, [(0, SLOT_COUNT, earlier)], self._namespace)
             try:
-                self._watcher = engine.watches, engine.watches.open(self._filter, self, position=position.encode())
+                self._watcher = (
+                    engine.core.watches,
+                    engine.core.watches.open(self._filter, self, position=position.encode()),
+                )
             except RaftCacheError as refusal:
                 self._watch_error = refusal.with_traceback(None)
         self._start_working()

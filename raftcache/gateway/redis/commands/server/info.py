@@ -283,10 +283,10 @@ def _loading_fields(client: RedisClient) -> InfoFields:
     during which requests are served, by this node or by others, is reported as `async_loading`.
     """
     engine = client.env.node.engine
-    unfinished = [] if engine is None else engine.recovery_progress.current()
+    unfinished = [] if engine is None else engine.repair.recovery_progress.current()
     if engine is None or not unfinished:
         return {"loading": 0, "async_loading": 0}
-    blocking = [progress for progress in unfinished if engine.recovery_progress.holds_up_a_shard(progress)]
+    blocking = [progress for progress in unfinished if engine.repair.recovery_progress.holds_up_a_shard(progress)]
     shown = (blocking or unfinished)[0]
     return {
         "loading": int(bool(blocking)),

@@ -86,7 +86,7 @@ class KeyspaceNotifier:
                 request = outcome.epoch, outcome.settings.keyspace_events
                 self._env.rpc.call_all(outcome.nodes, ADOPT_EVENT_FLAGS, request, lambda _: done("OK"))
 
-        self._env.node.require_engine().replicated_metadata.update(change, on_stored, author=author)
+        self._env.node.require_engine().topology.replicated_metadata.update(change, on_stored, author=author)
 
     def _on_metadata(self) -> None:
         if (engine := self._env.node.engine) is not None:
@@ -133,7 +133,7 @@ class KeyspaceNotifier:
         if self._watcher is not None:
             return
         try:
-            watches = env.node.require_engine().watches
+            watches = env.node.require_engine().core.watches
         except Unavailable as removed:
             self._disconnect_subscribers(removed)
             return

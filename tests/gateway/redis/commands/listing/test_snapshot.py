@@ -56,7 +56,7 @@ def interleaved(wire: Wire, command: str, between: Callable[[int], object]) -> o
             between(number)
             number += 1
             held.pop()()
-    assert not any(node.engine.watches.watchers for node in servers.nodes if node.server is not None)
+    assert not any(node.engine.core.watches.watchers for node in servers.nodes if node.server is not None)
     reply = wire.replies(1)[0]
     assert 0 == wire.connection.client.held_bytes
     return reply
@@ -81,7 +81,7 @@ def test_keys_returns_no_list_that_its_watcher_has_not_corrected(error: type[Raf
     """The command starts again after an outage, and fails if the writes have outrun the watcher."""
     servers = RedisServers(1, kind="pinned")
     wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
-    hub = servers.nodes[1].engine.watches
+    hub = servers.nodes[1].engine.core.watches
     writer.pipeline("SET z:job v", *[f"SET n:{number} v" for number in range(8)])
 
     def between(at: int) -> None:
@@ -101,7 +101,7 @@ def test_keys_fails_if_its_node_has_too_many_watchers(monkeypatch: pytest.Monkey
     servers = RedisServers(1, kind="pinned")
     wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
     writer.call("SET z:job v")
-    monkeypatch.setattr(servers.nodes[1].engine.watches, "open", Mock(side_effect=Overloaded("too many watchers")))
+    monkeypatch.setattr(servers.nodes[1].engine.core.watches, "open", Mock(side_effect=Overloaded("too many watchers")))
     assert [b"z:job"] == wire.call("KEYS *:job")
     assert "TRYAGAIN" in str(interleaved(wire, "KEYS *:job", lambda at: at or writer.call("RENAME z:job a:job")))
 

@@ -167,7 +167,7 @@ def test_events_are_off_until_they_are_configured_and_then_stay_on() -> None:
     subscriber, wire = servers.connect(node), servers.connect(servers.nodes[2])
     subscriber.call("PSUBSCRIBE *")
     wire.call("SET a 1")
-    assert ("", 0) == (events_of(subscriber), len(node.engine.watches.watchers))
+    assert ("", 0) == (events_of(subscriber), len(node.engine.core.watches.watchers))
     wire.pipeline("CONFIG SET notify-keyspace-events K$$", "SET b 1", "DEL b")
     assert "set b" == events_of(subscriber)
     node.crash()
@@ -180,7 +180,7 @@ def test_events_are_off_until_they_are_configured_and_then_stay_on() -> None:
     wire.call("SET c 1")
     assert [b"__keyspace@0__:c", b"set"] == subscriber.replies(1)[0][2:]
     wire.call([b"CONFIG", b"SET", b"notify-keyspace-events", b""])
-    servers.until(lambda: not node.engine.watches.watchers)
+    servers.until(lambda: not node.engine.core.watches.watchers)
 
 
 def test_the_flags_choose_the_events_of_both_kinds_of_channels() -> None:

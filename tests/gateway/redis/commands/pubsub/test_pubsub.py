@@ -276,7 +276,7 @@ def test_keyspace_events_name_database_and_cause() -> None:
     wire.pipeline("SET flushed v", "FLUSHDB", "SET b v PX 300")
     assert [b"__keyevent@3__:expire", b"__keyevent@3__:expired"] == [message[2] for message in subscriber.replies(2)]
     subscriber.call("RESET")
-    servers.until(lambda: not servers.nodes[1].engine.watches.watchers)
+    servers.until(lambda: not servers.nodes[1].engine.core.watches.watchers)
 
 
 @pytest.mark.slow
@@ -284,7 +284,7 @@ def test_keyspace_events_are_resumed_or_the_connection_ends() -> None:
     """The subscriber's node leads, and is cut off while keys are written, in a database that it does not know."""
     servers = RedisServers()
     node = servers.nodes.lead()
-    subscriber, wire, watches = servers.connect(node), servers.connect(), node.engine.watches
+    subscriber, wire, watches = servers.connect(node), servers.connect(), node.engine.core.watches
     wire.call("CONFIG SET notify-keyspace-events AKE")
     subscriber.call("PSUBSCRIBE __keyevent@*")
     (watcher,) = watches.watchers

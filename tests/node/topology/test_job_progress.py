@@ -6,7 +6,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.model.ids import NodeId
 from raftcache.node.engine import HOUSEKEEPING_TICKS
-from raftcache.node.job_progress import SILENT_RESTORE_NS, JobProgress, RestoreProgress
+from raftcache.node.topology.job_progress import SILENT_RESTORE_NS, JobProgress, RestoreProgress
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
 from raftcache.shard.state.snapshots import IncomingSnapshot
 from raftcache.telemetry.time_left import RATE_SAMPLES
@@ -25,12 +25,14 @@ def copying(spec: JobSpec, *, missing_bytes: int) -> tuple[InProcessCluster, Inc
     begun: list[IncomingSnapshot] = []
 
     def begin(node, shard, message, *_) -> None:
-        begun.append(nodes[node].engine.snapshots.receive(NodeId(1), shard, message, size=1000))
+        begun.append(nodes[node].engine.storage.snapshots.receive(NodeId(1), shard, message, size=1000))
         begun[0].missing_bytes = missing_bytes
 
     nodes[1].network.send_snapshot = begin
     submit(nodes, spec)
-    nodes.until(lambda: bool(begun and nodes[SPARE].engine.progress.snapshots()), "the first sample of the snapshot")
+    nodes.until(
+        lambda: bool(begun and nodes[SPARE].engine.topology.progress.snapshots()), "the first sample of the snapshot"
+    )
     return nodes, begun[0]
 
 
@@ -156,7 +158,7 @@ def test_restore_that_has_changed_to_another_node_is_shown_once_with_its_newer_r
     """The nodes that it has left still have older ones."""
     nodes = cluster()
     for number, percent in ((1, 10), (3, 20), (2, 30)):
-        nodes[number].engine.progress.record_restore("default", percent)
+        nodes[number].engine.topology.progress.record_restore("default", percent)
     assert [RestoreProgress("default", 30, None)] == administer(nodes, nodes[ASKED].administration.cluster()).restores
 
 
@@ -164,6 +166,6 @@ def test_slow_restore_stays_visible_between_its_reports() -> None:
     """Its command reports only whole percentages, and each takes longer here than `SILENT_RESTORE_NS`."""
     node = cluster()[ASKED]
     for percent in (1, 2):
-        node.engine.progress.record_restore("default", percent)
+        node.engine.topology.progress.record_restore("default", percent)
         node.clock.advance_ns(2 * SILENT_RESTORE_NS)
-    assert [2] == [each.percent for each in node.engine.progress.restores()]
+    assert [2] == [each.percent for each in node.engine.topology.progress.restores()]

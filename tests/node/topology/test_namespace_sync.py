@@ -77,7 +77,7 @@ class Scene:
 
 
 def keep_metadata_from(node: InProcessNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node.engine.metadata_cache, "adopt", lambda document: None)
+    monkeypatch.setattr(node.engine.topology.metadata_cache, "adopt", lambda document: None)
 
 
 @pytest.mark.slow
@@ -408,7 +408,7 @@ def test_a_name_stays_while_a_shard_still_serves_it(
     """Otherwise another shard could serve the name's next owner at the same time."""
     scene = Scene()
     keep_metadata_from(scene.leader, monkeypatch)
-    monkeypatch.setattr(scene.catalog.engine.controller.parts.quota_allocator, "tick", lambda: None)
+    monkeypatch.setattr(scene.catalog.engine.topology.controller.parts.quota_allocator, "tick", lambda: None)
     before = scene.catalog.engine.metadata.namespaces.by_name
     with pytest.raises(Unavailable, match="shard 1"):
         scene.admin(method, NAME, **options)
@@ -423,7 +423,7 @@ def test_a_suspension_ends_if_nobody_finishes_the_change() -> None:
     def suspend(old: ClusterMetadata) -> ClusterMetadata:
         return replace(old, namespaces=old.namespaces.with_suspended([old.namespaces.named(NAME)]))
 
-    scene.third.engine.replicated_metadata.update(suspend, lambda _: None)
+    scene.third.engine.topology.replicated_metadata.update(suspend, lambda _: None)
     scene.nodes.tick(3)
     wire = scene.servers.connect(scene.leader)
     wire.send("GET price")

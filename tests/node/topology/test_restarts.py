@@ -10,7 +10,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.model.ids import NodeId
 from raftcache.node.admin.model import ClusterInfo
 from raftcache.node.outages import DOWN_SECONDS, OutageReporter
-from raftcache.node.restarts import RESTART_MS_MAX, RETURN_TICKS
+from raftcache.node.topology.restarts import RESTART_MS_MAX, RETURN_TICKS
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.metadata import cluster_info
 
@@ -30,13 +30,13 @@ def settled_cluster() -> InProcessCluster:
     nodes = InProcessCluster(3)
     for shard in (CATALOG, SHARD):
         nodes.make_leader(nodes[1], shard)
-    nodes.until(lambda: not any(node.engine.restarts.is_starting for node in nodes), "the nodes to settle")
+    nodes.until(lambda: not any(node.engine.topology.restarts.is_starting for node in nodes), "the nodes to settle")
     return nodes
 
 
 def announce(nodes: InProcessCluster, node: InProcessNode) -> None:
     done: list[None] = []
-    node.engine.restarts.announce_shutdown(done.append)
+    node.engine.topology.restarts.announce_shutdown(done.append)
     nodes.run()
     assert [None] == done
 
@@ -51,7 +51,7 @@ def return_in_need_of_a_snapshot(nodes: InProcessCluster) -> None:
     """Starts the stopped third node after the log was compacted. Its snapshot is held back."""
     nodes.tick(25)
     nodes.put(nodes[1], b"k")
-    nodes[1].engine.checkpointer.begin(nodes[1].replica())
+    nodes[1].engine.storage.checkpointer.begin(nodes[1].replica())
     nodes.until(lambda: nodes[1].replica().log.start_index >= nodes[1].replica().raft.commit, "the compaction")
     nodes.hold_snapshots = True
     nodes[3].start()
@@ -128,7 +128,7 @@ def test_second_restart_is_planned_and_a_later_crash_is_not() -> None:
         shut_down(nodes, nodes[3])
         assert "maintenance" == verdict(nodes)[0]
         nodes[3].start()
-        nodes.until(lambda: not nodes[3].engine.restarts.is_starting, "the node to catch up")
+        nodes.until(lambda: not nodes[3].engine.topology.restarts.is_starting, "the node to catch up")
     nodes[3].kill()
     nodes.tick()
     assert "unhealthy" == verdict(nodes)[0]

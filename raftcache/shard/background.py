@@ -1,0 +1,217 @@
+"""Runs the work that no client waits for, such as scrubbing and building indexes, within one budget.
+
+A *task* is a generator. It does one step of a millisecond or two, and then yields what it waits for:
+
+    def _repack(self, replica: Replica) -> Steps[None]:
+        while not finished:
+            yield from when_cached(partial(rewrite_some, replica))
+            yield Pause.TURN
+
+Each kind of work has a *lane*. The lanes take turns, and so do the tasks of a lane. A task that waits holds up its
+lane, so that a thousand replicas do not request their pages, or ask another node, all at once.
+
+Rules of this file:
+- An iteration of the event loop runs at most one step. A request therefore waits for one step in each of its
+  iterations, however many kinds of work are under way.
+- All steps together take at most `LOOP_PERCENT_MAX` of the event loop's time. Each tick grants its part. Unused credit
+  lapses, and debt stays.
+- The task of a replica ends when that replica stops or gets another state machine, so no step needs to check that. An
+  exception ends the task, and is handled as any other of that replica.
+
+Expiry, eviction, garbage collection and splits do not run here, because the log paces them.
+"""
+
+from collections import deque
+from collections.abc import Callable, Generator, Hashable
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Final, TypeVar
+
+from raftcache.errors import NotCached, RecordLost
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.machine import StateMachine
+
+LOOP_PERCENT_MAX: Final = 33
+"""The share of the event loop's time for all background work together."""
+ENDLESS_PERCENT_MAX: Final = 5
+"""The part of that share for a lane whose work never ends. The scrub checks about 10,000 records a second with it."""
+STEP_NS_MIN: Final = 250_000
+"""A step counts as at least this long, unless it only hands work to a thread or another node. That bounds the steps of
+a tick also in the simulator, whose clock stands still during a step.
+"""
+
+_T = TypeVar("_T")
+
+
+class Pause(Enum):
+    """What a task commonly waits for."""
+
+    TURN = auto()
+    """Only its next turn."""
+    PAGES = auto()
+    """The pages that the step has requested, or the repair of a record."""
+    TICK = auto()
+    """The next tick."""
+
+
+Wait = Pause | Callable[[Callable[[], None]], None]
+"""A `Pause`, or a function that starts something and later calls its argument on the event loop."""
+Steps = Generator[Wait, None, _T]
+"""A task, or a part of one that returns a value."""
+
+
+def when_cached(step: Callable[[], _T]) -> Steps[_T]:
+    """Returns the result of `step`, which is repeated while it lacks pages or a record is being repaired.
+
+    Raises: `RecordLost`, which ends the task without harming its replica.
+    """
+    while True:
+        try:
+            return step()
+        except RecordLost:
+            raise
+        except NotCached:
+            pass
+        yield Pause.PAGES
+
+
+def outcome_of(begin: Callable[[Callable[[_T], None]], None]) -> Steps[_T]:
+    """Calls `begin` with a callback, waits for that to be called, and returns its argument."""
+    outcomes: list[_T] = []
+
+    def on_outcome(resume: Callable[[], None], outcome: _T) -> None:
+        outcomes.append(outcome)
+        resume()
+
+    yield lambda resume: begin(partial(on_outcome, resume))
+    return outcomes[0]
+
+
+@dataclass(slots=True)
+class _BackgroundTask:
+    """A task, with what it works on."""
+
+    steps: Steps[None]
+    replica: Replica | None
+    machine: StateMachine | None
+    is_wanted: Callable[[], bool]
+
+
+class BackgroundLane:
+    """The tasks of one kind of work. `BackgroundRunner.add_lane` creates it."""
+
+    def __init__(self, percent_max: int, wake: Callable[["BackgroundLane"], None]) -> None:
+        self.tasks: dict[Hashable, _BackgroundTask] = {}
+        """The unfinished tasks by their keys, in the order of their next steps."""
+        self.percent_max = percent_max
+        self.credit_ns = 0
+        self.is_active = False
+        """Whether the lane is queued for a step, takes one, or waits."""
+        self._wake = wake
+
+    def start(
+        self, key: Hashable, steps: Steps[None], replica: Replica | None, is_wanted: Callable[[], bool] = lambda: True
+    ) -> None:
+        """Adds the task `steps`, unless the lane has one with this `key`. It ends early once `is_wanted` returns False.
+        An exception of a task without a `replica` ends the process.
+        """
+        if key not in self.tasks:
+            self.tasks[key] = _BackgroundTask(steps, replica, replica.machine if replica else None, is_wanted)
+        if not self.is_active:
+            self.is_active = True
+            self._wake(self)
+
+
+class BackgroundRunner:
+    """Takes the steps of all background tasks of a node."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
+        self._env = env
+        self._registry = registry
+        self._lifecycle = lifecycle
+        self._lanes: list[BackgroundLane] = []
+        self._ready: deque[BackgroundLane] = deque()
+        self._until_tick: list[BackgroundLane] = []
+        """The lanes that wait for the next tick, for their task's sake or for lack of credit."""
+        self._credit_ns = 0
+        self._is_scheduled = self._is_closed = False
+
+    def add_lane(self, *, is_endless: bool = False) -> BackgroundLane:
+        """Returns a new lane. One that `is_endless` always has work, and gets only `ENDLESS_PERCENT_MAX`."""
+        self._lanes.append(BackgroundLane(ENDLESS_PERCENT_MAX if is_endless else LOOP_PERCENT_MAX, self._wake))
+        return self._lanes[-1]
+
+    def tick(self) -> None:
+        """Grants the time of one tick, and continues the tasks that have waited for it."""
+        percent_ns = self._env.settings.raft.tick_ns // 100
+        self._credit_ns = min(0, self._credit_ns) + LOOP_PERCENT_MAX * percent_ns
+        for lane in self._lanes:
+            lane.credit_ns = min(0, lane.credit_ns) + lane.percent_max * percent_ns
+        self._ready += self._until_tick
+        self._until_tick.clear()
+        self._schedule()
+
+    def close(self) -> None:
+        """Takes no further step."""
+        self._is_closed = True
+
+    def _wake(self, lane: BackgroundLane) -> None:
+        lane.is_active = bool(lane.tasks)
+        if lane.is_active:
+            self._ready.append(lane)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        if self._ready and self._credit_ns > 0 and not self._is_scheduled:
+            self._is_scheduled = True
+            self._env.scheduler.call_soon(self._take_turn)
+
+    def _take_turn(self) -> None:
+        """Lets the first lane take one step if it has credit, and schedules the next."""
+        if self._is_closed:
+            return
+        lane, clock = self._ready.popleft(), self._env.clock
+        wait: Wait = Pause.TICK
+        if lane.credit_ns > 0:
+            began_ns = clock.monotonic_ns()
+            wait = self._step(lane)
+            # A longer step was held up, as by a pause of the process, and its debt would stop the work for long.
+            spent_ns = min(clock.monotonic_ns() - began_ns, self._env.settings.raft.tick_ns)
+            spent_ns = max(spent_ns, STEP_NS_MIN) if isinstance(wait, Pause) else spent_ns
+            self._credit_ns -= spent_ns
+            lane.credit_ns -= spent_ns
+        if wait is Pause.TURN:
+            self._wake(lane)
+        elif wait is Pause.TICK:
+            self._until_tick.append(lane)
+        elif wait is Pause.PAGES:
+            self._env.prefetcher.wait_in_background(partial(self._wake, lane))
+        else:
+            wait(partial(self._wake, lane))
+        self._is_scheduled = False
+        self._schedule()
+
+    def _step(self, lane: BackgroundLane) -> Wait:
+        """Advances the first task of `lane`, moves it to the end or removes it, and returns what the lane waits for."""
+        key, task = next(iter(lane.tasks.items()))
+        replica = task.replica
+        is_current = replica is None or (self._registry.is_running(replica) and replica.machine is task.machine)
+        try:
+            wait = next(task.steps, None) if is_current and task.is_wanted() else None
+        except RecordLost:
+            del lane.tasks[key]
+            return Pause.PAGES  # The error has made the prefetcher delay the next wait, which must not be a client's.
+        except Exception as error:
+            if replica is None:
+                raise
+            wait = None
+            self._lifecycle.on_error(replica, error)
+        del lane.tasks[key]
+        if wait is None:
+            return Pause.TURN
+        lane.tasks[key] = task
+        return wait
