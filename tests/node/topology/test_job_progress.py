@@ -5,10 +5,10 @@ from raftcache.catalog.jobs import DecommissionSpec, JobSpec, ReplicaChangeSpec,
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.grpc.admin.cluster import cluster_message
 from raftcache.model.ids import NodeId
-from raftcache.node.engine import HOUSEKEEPING_TICKS
 from raftcache.node.topology.job_progress import SILENT_RESTORE_NS, JobProgress, RestoreProgress
 from raftcache.server.http.console.cluster import fetch_cluster, fetch_jobs
 from raftcache.shard.state.snapshots import IncomingSnapshot
+from raftcache.shard.timers import HOUSEKEEPING_TICKS
 from raftcache.telemetry.time_left import RATE_SAMPLES
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, administer
 from tests.framework.nodes.job_cluster import ASKED, SPARE, cluster, submit

@@ -193,11 +193,11 @@ def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.Monk
     for key in (b"a", b"b", b"c"):
         nodes.put(node, key)
     machine_of(node)._keys.hashes.touch(slot_of(b"a")).low += 1
-    steps, resumed = node.engine.repair.scrub._check_live_records(node.replica()), list[int]()
-    for number, schedule in enumerate(steps):
+    for number, wait in enumerate(node.engine.repair.scrub._check_live_records(node.replica())):
         for suffix in range(3):
             nodes.put(node, b"z%03d%d" % (number, suffix))
-        schedule(lambda: resumed.append(1))
+        if callable(wait):
+            wait(lambda: None)
         nodes.run()
     assert (1, True) == (len(findings(node)), "state_lost" in node.observer.names())
     assert f"slot {slot_of(b'a')} has 1 records" in str(node.observer.of("damage_found"))

@@ -105,7 +105,7 @@ def test_checkpoint_in_the_middle_of_a_conversion_is_a_state_without_a_tree(monk
     monkeypatch.setattr(tree, "CONVERTED_NODES", 1)
     nodes = unconverted()
     node = nodes[1]
-    monkeypatch.setattr(node.engine.storage.index_maintainer, "_continue", lambda: None)
+    monkeypatch.setattr(node.engine.storage.index_maintainer, "_step", lambda *_: False)
     for _ in range(2):
         machine_of(node).table.records.tree.convert_some()
     nodes.ask(node, Delete(KEYS[0]))
@@ -233,7 +233,7 @@ def test_conversion_that_ends_during_a_checkpoint_gets_another(monkeypatch: pyte
     nodes = unconverted()
     node, maintainer = nodes[1], nodes[1].engine.storage.index_maintainer
     with monkeypatch.context() as patch:
-        patch.setattr(maintainer, "_continue", lambda: None)
+        patch.setattr(maintainer, "_step", lambda *_: False)
         node.engine.storage.checkpointer.begin(node.replica())
         maintainer._store_tree_nodes(node.replica(), machine_of(node))
     nodes.tick(30)

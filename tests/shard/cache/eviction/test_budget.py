@@ -6,7 +6,8 @@ from statistics import median
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.shard.cache.eviction import budget, evictor
+from raftcache.shard.background import Pause, Steps
+from raftcache.shard.cache.eviction import budget, evictor, warmup
 from raftcache.shard.cache.eviction.budget import DIVIDE_EVERY_TICKS
 from raftcache.shard.rpc.messages import EVICTION_ORDER
 from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
@@ -144,7 +145,7 @@ def test_a_full_cache_takes_writes_before_its_order_is_rebuilt(monkeypatch: pyte
     """After a restart of all nodes it evicts the oldest writes, and spares what has been read since."""
     cache = Cache(InProcessCluster(3), "s3fifo", keys_max=100)
     cache.put(HOT + COLD[::-1])
-    monkeypatch.setattr(evictor.EvictionWarmup, "_step", give_up_on_peers)
+    monkeypatch.setattr(evictor.EvictionWarmup, "_warm_up", give_up_on_peers)
     for node in cache.nodes:
         node.crash()
     for node in cache.nodes:
@@ -155,10 +156,11 @@ def test_a_full_cache_takes_writes_before_its_order_is_rebuilt(monkeypatch: pyte
     assert (HOT, COLD[:25], False) == (hot_survivors(cache), cache.held(COLD[:25]), has_order(cache.nodes.lead()))
 
 
-def give_up_on_peers(warmup: evictor.EvictionWarmup) -> None:
-    """Replaces a step of the warm-up by one that hangs where it would begin to read the stored records."""
-    for task in warmup._tasks:
-        task.policy.awaits_peers = False
+def give_up_on_peers(_: warmup.EvictionWarmup, task: warmup.WarmupTask) -> Steps[None]:
+    """Replaces the warm-up by one that hangs where it would begin to read the stored records."""
+    task.policy.awaits_peers = False
+    while True:
+        yield Pause.TICK
 
 
 @pytest.mark.slow
