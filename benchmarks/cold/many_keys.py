@@ -179,7 +179,6 @@ class ManyKeys:
             loaded.running(self._scratch, record) as cluster,
             record.phase(cluster, f"restarts with {keys:,} keys", has_outage=True) as phase,
         ):
-            record.figure(f"feature level with {keys:,} keys", cluster.info().feature_level, "2")
             for _ in range(self._options.runs):
                 # A clean stop takes a checkpoint, so the kill after it leaves only 100 writes to replay.
                 for how, count in writes.items():

@@ -585,9 +585,8 @@ class LimitsSection:
             1,
             VALUE_BYTES_CEILING,
             description="The maximum size of a value, a collection element or a published message. On a node with "
-            "less than 1 GiB of memory, the limit is at most 1/64 of the memory. At feature level 2 and above, a "
-            "string that was modified with SETBIT, SETRANGE or BITFIELD can be longer, because it is stored in "
-            "chunks.",
+            "less than 1 GiB of memory, the limit is at most 1/64 of the memory. A string that was modified with "
+            "SETBIT, SETRANGE or BITFIELD can be longer, because it is stored in chunks.",
         ),
     )
     batch_reply_bytes_max: int = field(

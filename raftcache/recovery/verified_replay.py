@@ -5,7 +5,7 @@ command on a collection may have changed. But most entries never touch the damag
 those that do, because it still lists the lost records. All earlier entries are applied exactly as the replicas applied
 them, with the same revisions and the same use of quotas.
 
-This needs the stored tree (feature level 2), and all of the checkpoint's metadata.
+This needs the stored tree, and all of the checkpoint's metadata.
 """
 
 from collections.abc import Iterable

@@ -3,13 +3,15 @@
 One mechanism, the *rebuild*, reads a namespace's records in key order while writes continue, and gives each key with a
 TTL a new entry. It runs in three cases:
 
-- the loaded state has no complete index, which below feature level 2 is so after every start;
+- the loaded state has no complete index, for example because release 0.5.0 wrote it;
 - the index is damaged;
 - most entries are stale, for example because keys with long TTLs are evicted. Checking each entry against its record
   instead would cost a disk read for each, whereas a rebuild reads sequentially.
 
-At feature level 2, an index in memory is *converted* by moving its entries to segments. A flush stores the position of
-a rebuild with the segments, so a restart continues there. Only a conversion starts over, as a rebuild.
+If the loaded state has no index, entries stay in memory until `begin_storing`, so that replaying an old log on a full
+disk takes no space for them. The index is then *converted* by moving its entries to segments, once there is room. A flush
+stores the position of a rebuild with the segments, so a restart continues there. Only a conversion starts over, as a
+rebuild.
 
 While the disk has no room, the index must not grow. Expired keys must still be found, because removing them may be what
 makes room. So a rebuild then keeps its position, and *skims* the remaining records again and again for keys that are
@@ -101,7 +103,7 @@ class ExpiryMaintenance:
         return self._table.indexes.expiries
 
     def begin_storing(self) -> None:
-        """Allows the index to be stored from now on, which needs feature level 2. It may be called again."""
+        """Allows the index to be stored from now on. It may be called again."""
         self.is_stored = True
         self._index.is_bounded |= self._index.buffered <= BUFFERED_MAX
 

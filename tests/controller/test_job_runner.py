@@ -32,6 +32,7 @@ from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, voters
 from tests.framework.nodes.job_cluster import ASKED, FIRST, SPARE, cluster, submit
+from tests.framework.nodes.restoring import load_keys
 from tests.simulation.zoo import broken
 
 MINE = JobOrigin(key="mine")
@@ -90,7 +91,7 @@ def cut_power(nodes: InProcessCluster, victim: InProcessNode) -> None:
 async def restore(asked: ClusterAdmin) -> None:
     with suppress(PreconditionFailed):  # An earlier attempt got further.
         await asked.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable())
-        await asked.backups.restore(7, "default", [SavedKey(b"k", b"v", 1, 0, 0)])
+        await load_keys(asked.backups, 7, SavedKey(b"k", b"v"))
     await asked.backups.finish_restore(7)
 
 

@@ -25,12 +25,16 @@ def test_breaking_changes_are_refused(tmp_path: Path) -> None:
     """The canary: a renamed RPC, a changed type and a changed field number are each reported."""
     replacements = {
         "rpc KeepAlive(": "rpc Renew(",
+        "rpc BeginRestore(": "rpc StartRestore(",
         "uint64 ttl_ms = 2;": "string ttl_ms = 2;",
         "bool found = 2;": "bool found = 999;",
     }
     result = check_changed_protocol(tmp_path, replacements)
     assert 0 != result.returncode
     assert 'Previously present RPC "KeepAlive"' in result.stdout
+    assert 'Previously present RPC "BeginRestore"' in result.stdout, (
+        "its service has an RPC that was removed on purpose"
+    )
     assert 'changed type from "uint64" to "string"' in result.stdout
     assert 'Previously present field "2" with name "found"' in result.stdout
 

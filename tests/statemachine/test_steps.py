@@ -231,9 +231,9 @@ def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, m
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("spare_bytes", [-1, 0, 1])
-def test_expire_stops_where_the_previous_release_does(spare_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.5.0 applies `limit_by_record_bytes` to the same entry, so the replicas of a mixed cluster would diverge
-    otherwise. Whole records count, even live ones, whereas absent and repeated keys do not.
+def test_expire_stops_where_an_old_release_did(spare_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Release 0.5.0 applied `limit_by_record_bytes` to the same entry, and its log must give the same state
+    now. Whole records count, even live ones, whereas absent and repeated keys do not.
     """
     shard, live, expired = Shard(), KEYS[0], KEYS[1:5]
     shard.run(Put(live, VALUE), *[Put(key, VALUE, ttl_ms=100) for key in expired])

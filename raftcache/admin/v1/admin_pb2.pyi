@@ -161,13 +161,9 @@ class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.Val
     written. This is the best policy for most caches.
     """
     EVICTION_VOLATILE_LRU: _Eviction.ValueType  # 6
-    """Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level
-    (`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
-    """
+    """Like `EVICTION_LRU`, but evicts only keys that have a TTL."""
     EVICTION_VOLATILE_S3FIFO: _Eviction.ValueType  # 7
-    """Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level
-    (`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
-    """
+    """Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL."""
 
 class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
     """The eviction policy, which determines what happens when a namespace reaches its quota."""
@@ -185,13 +181,9 @@ EVICTION_S3FIFO: Eviction.ValueType  # 5
 written. This is the best policy for most caches.
 """
 EVICTION_VOLATILE_LRU: Eviction.ValueType  # 6
-"""Like `EVICTION_LRU`, but evicts only keys that have a TTL. If the cluster's feature level
-(`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
-"""
+"""Like `EVICTION_LRU`, but evicts only keys that have a TTL."""
 EVICTION_VOLATILE_S3FIFO: Eviction.ValueType  # 7
-"""Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL. If the cluster's feature level
-(`GetClusterResponse.feature_level`) is below 2, `EVICTION_TTL` is used instead.
-"""
+"""Like `EVICTION_S3FIFO`, but evicts only keys that have a TTL."""
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
 class _NamespaceKind:
@@ -2682,9 +2674,7 @@ class Namespace(_message.Message):
 
     @_builtins.property
     def limited_by(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The resource shortages that are causing the namespace to evict keys, such as `disk of n2`. Memory can be one only
-        during an upgrade from release 0.5.
-        """
+        """The resource shortages that are causing the namespace to evict keys, such as `disk of n2`."""
 
     @_builtins.property
     def sampled_on(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -3165,116 +3155,6 @@ class BeginRestoreResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BeginRestoreResponse: _TypeAlias = BeginRestoreResponse  # noqa: Y015
-
-@_typing.final
-class RestoreKeysRequest(_message.Message):
-    """A request to write a batch of keys from a backup. The keys may belong to different shards. Expired keys are skipped."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-    _response_type: RestoreKeysResponse
-
-    BACKUP_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
-    FENCES_FIELD_NUMBER: _builtins.int
-    KEYS_FIELD_NUMBER: _builtins.int
-    PAGES_FIELD_NUMBER: _builtins.int
-    GARBAGE_FIELD_NUMBER: _builtins.int
-    backup: _builtins.int
-    """The id of the backup."""
-    namespace: _builtins.str
-    """The name of the namespace that the keys belong to."""
-    fences: _builtins.bool
-    """True if `keys` contains the backup's internal records of fencing tokens, which do not belong to a namespace."""
-    pages: _builtins.bool
-    """True if `keys` contains the internal pages that store the elements of large Redis collections. Pages do not belong
-    to a namespace.
-    """
-    garbage: _builtins.bool
-    """True if `keys` contains internal lists of storage pages that no Redis collection uses anymore. These lists do not
-    belong to a namespace.
-    """
-    @_builtins.property
-    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedKey]:
-        """The keys to write."""
-
-    def __init__(
-        self,
-        *,
-        backup: _builtins.int = ...,
-        namespace: _builtins.str = ...,
-        fences: _builtins.bool = ...,
-        keys: _abc.Iterable[Global___SavedKey] | None = ...,
-        pages: _builtins.bool = ...,
-        garbage: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "fences", b"fences", "garbage", b"garbage", "keys", b"keys", "namespace", b"namespace", "pages", b"pages"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RestoreKeysRequest: _TypeAlias = RestoreKeysRequest  # noqa: Y015
-
-@_typing.final
-class SavedKey(_message.Message):
-    """One key from a backup."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    KEY_FIELD_NUMBER: _builtins.int
-    VALUE_FIELD_NUMBER: _builtins.int
-    VERSION_FIELD_NUMBER: _builtins.int
-    EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
-    SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
-    IS_ROOT_FIELD_NUMBER: _builtins.int
-    key: _builtins.bytes
-    """The key."""
-    value: _builtins.bytes
-    """The key's value."""
-    version: _builtins.int
-    """The key's version, which is the number of times it had been written since it was created."""
-    expire_at_ms: _builtins.int
-    """When the key expires, in milliseconds since the Unix epoch, or 0 if it never expires."""
-    sliding_ttl_ms: _builtins.int
-    """The length of the key's sliding TTL in milliseconds, or 0 if the key does not have a sliding TTL."""
-    is_root: _builtins.bool
-    """True if the key holds a Redis collection. `value` then contains the collection's root record, exactly as it is
-    stored in the backup.
-    """
-    def __init__(
-        self,
-        *,
-        key: _builtins.bytes = ...,
-        value: _builtins.bytes = ...,
-        version: _builtins.int = ...,
-        expire_at_ms: _builtins.int = ...,
-        sliding_ttl_ms: _builtins.int = ...,
-        is_root: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "is_root", b"is_root", "key", b"key", "sliding_ttl_ms", b"sliding_ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SavedKey: _TypeAlias = SavedKey  # noqa: Y015
-
-@_typing.final
-class RestoreKeysResponse(_message.Message):
-    """The response to `RestoreKeys`."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___RestoreKeysResponse: _TypeAlias = RestoreKeysResponse  # noqa: Y015
 
 @_typing.final
 class LoadRecordsRequest(_message.Message):

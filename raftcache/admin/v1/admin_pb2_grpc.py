@@ -195,11 +195,6 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.FromString,
                 _registered_method=True)
-        self.RestoreKeys = channel.unary_unary(
-                '/raftcache.admin.v1.AdminService/RestoreKeys',
-                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
-                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
-                _registered_method=True)
         self.LoadRecords = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/LoadRecords',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.LoadRecordsRequest.SerializeToString,
@@ -459,17 +454,9 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def RestoreKeys(self, request, context):
-        """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
-        use `LoadRecords` instead.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def LoadRecords(self, request, context):
         """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
-        restored. This call requires feature level 2.
+        restored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -652,11 +639,6 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.BeginRestore,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.SerializeToString,
-            ),
-            'RestoreKeys': grpc.unary_unary_rpc_method_handler(
-                    servicer.RestoreKeys,
-                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.FromString,
-                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.SerializeToString,
             ),
             'LoadRecords': grpc.unary_unary_rpc_method_handler(
                     servicer.LoadRecords,
@@ -1539,33 +1521,6 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/BeginRestore',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RestoreKeys(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/raftcache.admin.v1.AdminService/RestoreKeys',
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysRequest.SerializeToString,
-            raftcache_dot_admin_dot_v1_dot_admin__pb2.RestoreKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

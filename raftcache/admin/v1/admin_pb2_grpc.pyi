@@ -144,13 +144,9 @@ class AdminServiceStub:
     """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
     cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
     """
-    RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
-    """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
-    use `LoadRecords` instead.
-    """
     LoadRecords: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]
     """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
-    restored. This call requires feature level 2.
+    restored.
     """
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
     """Completes a restore, after which the cluster accepts client requests."""
@@ -256,13 +252,9 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Starts or resumes restoring a backup into an empty cluster. The call adds the backup's users, and fails if the
     cluster already contains keys or leases. The cluster rejects client requests until the restore is finished.
     """
-    RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
-    """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
-    use `LoadRecords` instead.
-    """
     LoadRecords: _aio.UnaryUnaryMultiCallable[_admin_pb2.LoadRecordsRequest, _admin_pb2.LoadRecordsResponse]  # type: ignore[assignment]
     """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
-    restored. This call requires feature level 2.
+    restored.
     """
     FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
     """Completes a restore, after which the cluster accepts client requests."""
@@ -559,23 +551,13 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """
 
     @_abc_1.abstractmethod
-    def RestoreKeys(
-        self,
-        request: _admin_pb2.RestoreKeysRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_admin_pb2.RestoreKeysResponse, _abc.Awaitable[_admin_pb2.RestoreKeysResponse]]:
-        """Writes a batch of keys from a backup. This call exists for the `raftcache` command in release 0.5. Later releases
-        use `LoadRecords` instead.
-        """
-
-    @_abc_1.abstractmethod
     def LoadRecords(
         self,
         request: _admin_pb2.LoadRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.LoadRecordsResponse, _abc.Awaitable[_admin_pb2.LoadRecordsResponse]]:
         """Writes records from a backup, in their storage format, into a temporary namespace or into a cluster that is being
-        restored. This call requires feature level 2.
+        restored.
         """
 
     @_abc_1.abstractmethod

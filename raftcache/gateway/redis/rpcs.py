@@ -29,7 +29,7 @@ class ScanPosition(Struct, array_like=True, frozen=True):
     start: bytes = b""
     """The stored key at which the scan continues in its current slots."""
     cursor_min: int = 0
-    """How far the scan has come in slot order, before feature level 2. It has returned the keys with lower cursors."""
+    """Unused. It keeps the later fields at the positions at which release 0.6 reads them."""
     revision: int = 0
     """A revision that the shard of the current slots has had during the scan, or 0. The scan skips keys that were created
     after it.

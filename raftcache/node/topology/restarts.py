@@ -102,16 +102,16 @@ class RestartTracker:
         if self._caught_up_tick is None:
             done(None)
             return
-        self.note_shutdown(self._registry.node)
+        self._note_shutdown(self._registry.node)
         peers = filter(self._env.network.connected, self._registry.metadata.nodes)
         self._env.rpc.call_all(peers, ANNOUNCE_SHUTDOWN, None, lambda _: done(None))
 
     def on_announcement(self, from_node: NodeId, _: None, respond: OnResponse[None]) -> None:
         """Serves `ANNOUNCE_SHUTDOWN`."""
-        self.note_shutdown(from_node)
+        self._note_shutdown(from_node)
         respond(None)
 
-    def note_shutdown(self, node: NodeId) -> None:
+    def _note_shutdown(self, node: NodeId) -> None:
         if node in self._registry.metadata.nodes:
             self._shutdowns[node] = _Shutdown(self._env.clock.monotonic_ns())
 

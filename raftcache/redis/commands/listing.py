@@ -20,7 +20,7 @@ from raftcache.redis.runtime.key_rights import UNCHECKED, decode_key_rights
 from raftcache.redis.runtime.pausing import paced
 from raftcache.redis.runtime.slot_view import SlotView
 from raftcache.statemachine.model.slots import is_pinned
-from raftcache.statemachine.operations import Scan, ScanResult
+from raftcache.statemachine.operations import Scan
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 RANDOM_PAGE_KEYS: Final = 16
@@ -58,7 +58,6 @@ class KeyMatcher:
         page = view.list_keys(
             Scan(lo, hi, PAGE_KEYS_MAX, PAGE_KEY_BYTES_MAX, True, False, view.call.namespace, self._start)
         )
-        assert isinstance(page, ScanResult), type(page)
         self._start = page.next_key if page.more else b""
         if not page.more:
             self.ranges.pop()
@@ -111,7 +110,6 @@ def run_random_key(view: SlotView) -> object:
             )
             while more:
                 page = view.list_keys(scan)
-                assert isinstance(page, ScanResult), type(page)
                 for entry in page.entries:
                     if view.find(entry.key) is not None:
                         return entry.key

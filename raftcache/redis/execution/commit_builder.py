@@ -135,7 +135,6 @@ class CommitBuilder:
         data = encode_operation(part)
         self._parts_size.encoded_bytes += len(data)
         self._parts_size.pending_bytes = max(0, self._parts_size.pending_bytes - len(data))
-        self._parts_size.changed_records += len(part.pages) + len(part.changes)
         view.reader.reserve_space(commit_id, self._parts_size, grows=view.keys.grows)
         return (CommitPart if view.keys.grows else DeleteOnlyPart)(view.slot, commit_id, number, data)
 

@@ -1,10 +1,10 @@
-"""The arithmetic of space limits: how much of its disk and memory a node gives to keys, and how its caches share that.
+"""The arithmetic of space limits: how much of its disk a node gives to keys, and how its caches share that.
 
 A *cache* is a namespace with an eviction policy, and a *holding* is what one replica stores of one cache. A *budget* is
 what all keys together may take of a resource. Keys that cannot be evicted come first, and the holdings share the rest.
 
-Invariant: an eviction never lowers a budget, and never makes the remaining keys count for more. Files and the heap do
-not shrink, so a node that evicted until it measured more free space would evict everything.
+Invariant: an eviction never lowers a budget, and never makes the remaining keys count for more. Files do not shrink,
+so a node that evicted until it measured more free space would evict everything.
 """
 
 from dataclasses import dataclass

@@ -96,7 +96,7 @@ class PeerHealth(Struct, frozen=True):
     replaying: tuple[ReplicaId, ...] = ()
     """The node's replicas that are still applying their logs."""
     spare_bytes: int = UNLIMITED
-    """The node's free disk space minus its reserve. Release 0.5.0 does not report it."""
+    """The node's free disk space minus its reserve."""
     reusable_bytes: dict[ShardId, int] = {}
     """The free pages in the node's database of each shard, unless the disk has ample space."""
     blocked: dict[ReplicaId, int] = {}
@@ -280,7 +280,7 @@ class SpaceReport(Struct):
     reached: dict[int, list[str]] = {}
     """The resources whose limit a namespace has reached, by its number."""
     protected: dict[tuple[ShardId, int], tuple[U64, U64]] = {}
-    """The `(bytes, keys)` within each limit that could not be evicted at the time of the report. Release 0.5 sends none."""
+    """The `(bytes, keys)` within each limit that could not be evicted at the time of the report."""
     sampled: list[int] = []
     """The numbers of the namespaces that lack the memory for an eviction order at some replica on the node."""
 
@@ -499,7 +499,7 @@ class StoredData(Struct):
     start_index: Index
     last_index: Index
     checkpoint_index: Index = Index(0)
-    """The last entry that the checkpoint of a usable state includes. Release 0.5.0 does not send it."""
+    """The last entry that the checkpoint of a usable state includes."""
 
 
 STORED_DATA: Final = Rpc(37, ShardId, StoredData | None, timeout_ms=2000)

@@ -89,17 +89,6 @@ class ScoredKeySet:
         self.count, self._score_min = self.count - count, -1
         return items[:count][::-1]
 
-    def pop_last_block(self, *, above: int) -> list[tuple[int, bytes]]:
-        """Removes the last block, and returns its `(score, key)` in ascending order. It does nothing if that is the only
-        block, or may hold a score that is not `above` the given one.
-        """
-        if not self._borders or self._borders[-1] < _item(above + 1, b""):
-            return []
-        self._borders.pop()
-        items = [unescape(item) for item in _sorted_items(self._blocks.pop())]
-        self.count, self._score_min = self.count - len(items), -1
-        return [(int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]) for item in items]
-
     def score_min(self) -> int:
         """Returns the lowest score, or `NO_SCORE` if the set is empty."""
         if self._score_min < 0:

@@ -3,8 +3,8 @@
 A node is either *stored*, so that its parent holds only its digest, or *modified*, so that its parent holds the node
 itself. A change modifies a leaf and the branches above it, and `store_nodes` later stores them from the bottom up.
 
-Release 0.5.0 cannot open a file with nodes in it. So below feature level 2 no node is stored: the whole tree stays in
-memory, and each start rebuilds it from the records. `convert_some` then stores it from left to right while it is in use.
+A new shard has no stored nodes, nor has a state that was salvaged or that release 0.5.0 wrote. The whole tree is then in
+memory, and each start rebuilds it from the records. `convert_some` stores it from left to right while it is in use.
 Only a checkpoint that is taken afterwards names the root. A power cut before that may leave some nodes in the file, which
 nothing refers to, and the next conversion deletes them first.
 """
@@ -337,8 +337,9 @@ class MerkleTree:
         return self.record_count if self.is_stored else self.records_before_leaf(max(self._stored_below, TABLE_DATA))
 
     def convert_some(self) -> None:
-        """Takes one step of moving the tree from memory to the store. Call it until `is_stored`, and only at feature
-        level 2. Raises: `NotCached`, before it has any effect.
+        """Takes one step of moving the tree from memory to the store. Call it until `is_stored`.
+
+        Raises: `NotCached`, before it has any effect.
         """
         lo, hi = TABLE_TREE, table_end(TABLE_TREE)
         if not self._stored_below:

@@ -8,7 +8,7 @@ which is LMDB's limit, so a long key is folded (`long_keys.py`). The tables, in 
     M   meta        M name               -> the state machine's own state (`tables/meta.py`)
     S   sessions    S session id         -> a session and its cached replies (`tables/sessions.py`)
     T   expiry      T namespace ...      -> a segment of the replica's own expiry index (`indexes/expiry_queues.py`)
-    V   Merkle tree V level, first key   -> a node of the tree over table D, from feature level 2 on (`merkle/`)
+    V   Merkle tree V level, first key   -> a node of the tree over table D (`merkle/`)
     W   idempotency W expiry             -> the results of writes with idempotency keys (`idempotency/`)
 
 Rules of this file:

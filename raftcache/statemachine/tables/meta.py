@@ -136,9 +136,9 @@ class AppliedState(MetaRecord):
     entry_progress: EntryProgress | UnsetType = UNSET
     """It is stored only if the flush was made in the middle of an entry."""
     expiry_index: dict[U32, StoredExpiries] | UnsetType = UNSET
-    """The stored expiry index, by namespace. It differs between replicas, and is left out below feature level 2."""
+    """The stored expiry index, by namespace. It differs between replicas, and is left out until storing begins."""
     tree_root: bytes | UnsetType = UNSET
-    """The `MerkleTree.root` of a tree that is stored, which needs feature level 2. It differs between replicas."""
+    """The `MerkleTree.root` of a tree that is stored. It differs between replicas."""
     usage_breakdown: dict[U32, list[list[U64]]] | UnsetType = UNSET
     """The `breakdown_of` the shard's usage. It is stored with `tree_root`, because a start then counts no keys."""
 
@@ -263,7 +263,7 @@ class ShardNamespaces(Struct, MetaRecord, omit_defaults=True):
     stats: dict[U32, NamespaceStats]
     """The counters by namespace number. A namespace whose counters are all 0 is left out."""
     write_limits: dict[U32, U64] = {}
-    """See `SetWriteLimit`. Below feature level 2 it is empty, and therefore not stored."""
+    """See `SetWriteLimit`. It is not stored while it is empty."""
 
 
 def hash_metadata(records: Records) -> bytes:

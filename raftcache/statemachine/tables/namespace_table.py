@@ -14,8 +14,8 @@ Rules of this file:
   by an *overdraft*.
 - A hash whose fields all have TTLs counts as evictable here, because the stored counters and the log's results say so.
   The leader never chooses it for a volatile policy. If only such hashes are left, it reports that it has found nothing.
-- Until a namespace has a write limit (`SetWriteLimit`), the rule of release 0.5 applies: a write is refused only if it
-  exceeds the whole quota, or after the leader has found nothing to evict.
+- Until a namespace has a write limit (`SetWriteLimit`), a write is refused only if it exceeds the whole quota, or after
+  the leader has found nothing to evict. The logs of release 0.5 have no write limits, and must give the same results.
 - The internal namespaces, between `DEFAULT_NAMESPACE` and `FIRST_NAMED_NAMESPACE`, have neither settings nor quotas.
 """
 

@@ -233,7 +233,6 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/CopyAuthTable": {},
     "AdminService/ReportBackup": {"age_ms": 2**64 - 1},
     "AdminService/BeginRestore": {"backup": 1},
-    "AdminService/RestoreKeys": {"backup": 1, "keys": [{"key": b"k", "version": 1}] * 1_000},
     "AdminService/LoadRecords": {
         "namespace_number": 16,
         "keys": [b"%d" % key for key in range(BATCH_RECORDS_MAX)],

@@ -12,6 +12,7 @@
 - `watch_stream`: the client end of a `Watch` stream to one of its nodes.
 - `record_damage`: such a cluster with checkpointed keys, for the tests of record repair.
 - `replica_state`: reads a replica's state, and takes its checkpoints.
+- `restoring`: sends keys to a cluster that is being restored.
 - `unconverted`: keeps the indexes of replicas in memory, for the tests of their conversion.
 - `metadata`: builds cluster metadata and the status of a cluster without any nodes.
 - `metadata_cluster`: runs the real balancer, jobs and patches on the cluster metadata alone.

@@ -15,7 +15,6 @@ from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client.model.results import Guard
 from raftcache.errors import Fenced
-from raftcache.statemachine.tables.namespaces import Eviction, Namespace
 from raftcache.storage.backup.manifest import BackupManifest
 from tests.framework.processes.cluster import running
 from tests.framework.processes.operator import operate
@@ -80,15 +79,6 @@ def test_the_policy_lfu_of_release_0_3_0_is_restored_as_s3fifo() -> None:
     manifest = BackupManifest.decode(json.dumps(fields).encode(), path=str(path))
     (pages,) = [namespace for namespace in manifest.namespaces if namespace.name == "pages"]
     assert admin_pb2.EVICTION_S3FIFO == admin_pb2.Eviction.Value(f"EVICTION_{pages.eviction.name}")
-
-
-@pytest.mark.parametrize(("eviction", "version"), [(Eviction.TTL, 5), (Eviction.VOLATILE_LRU, 6)])
-def test_only_a_new_policy_raises_the_format_of_a_backup(eviction: Eviction, version: int) -> None:
-    """Release 0.5 then asks for an upgrade instead of reporting damage, and still reads all other backups."""
-    (path,) = Path(__file__).parent.glob("backup-0.4.0/*/manifest.json")
-    manifest = BackupManifest.decode(path.read_bytes(), path=str(path))
-    next(iter(manifest.shards.values())).head.namespaces[0] = Namespace(eviction=eviction)
-    assert version == json.loads(manifest.encode())["format"]
 
 
 @pytest.mark.slow

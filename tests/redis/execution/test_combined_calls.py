@@ -9,7 +9,6 @@ from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.errors import MemoryShort, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.gateway.redis.dispatch.merging import COMBINED_MAX, DEBT_PER_RETURNED_WRITE
 from raftcache.gateway.redis.rpcs import LEADER_CALL
-from raftcache.redis.execution.running_call import RunningCall
 from raftcache.redis.runtime.leader_codec import decode_leader_call
 from raftcache.shard.rpc.messages import FORWARD
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block
@@ -298,20 +297,6 @@ def test_combining_pauses_while_calls_keep_being_rejected(servers: RedisServers)
     assert [True, True, True, False] == [is_combined("LPOP list") for _ in range(4)]
     rounds = next(count for count in range(1_000) if is_combined("SREM absent m"))
     assert DEBT_PER_RETURNED_WRITE - 10 < rounds <= DEBT_PER_RETURNED_WRITE
-
-
-@pytest.mark.slow
-@pytest.mark.interpreted
-def test_leader_that_takes_the_call_for_a_pipeline_gives_the_same_replies(
-    servers: RedisServers, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A leader of release 0.5.0 never rejects a call for being combined, and lets it wait as a whole."""
-    monkeypatch.setattr(RunningCall, "is_divisible", False)
-    wires = clients(servers, 3)
-    make_cold(servers.nodes)
-    calls = record_calls(servers)
-    send(wires, INCREMENTS)
-    assert ([1, 2, 3], [["a", "b", "c"]]) == (replies(wires), calls)
 
 
 # --- Blocked clients --------------------------------------------------------------------------------------------------

@@ -439,8 +439,8 @@ def test_a_large_call_needs_room_for_the_ttls_that_it_adds() -> None:
         wire.call(expire_all)
         assert (len(KEYS), 0) == (first.new_ttls, reserve.call_args.args[2].new_ttls)
     node.replica().space.state_bytes, node.disk_free = 1 << 30, node.settings.storage.disk_free_bytes_min
-    node.engine.storage.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20, 100_000), grows=False)
+    node.engine.storage.commit_space.reserve(node.replica(), b"id", CommitSize(8 << 20), grows=False)
     with pytest.raises(StorageFull):
         node.engine.storage.commit_space.reserve(
-            node.replica(), b"id", CommitSize(8 << 20, 100_000, 100_000), grows=False
+            node.replica(), b"id", CommitSize(8 << 20, new_ttls=100_000), grows=False
         )

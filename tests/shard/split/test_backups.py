@@ -7,6 +7,7 @@ from raftcache.catalog.jobs import JobState
 from raftcache.errors import PreconditionFailed, ShardWasSplit, Unavailable
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from tests.framework.nodes.cluster import SHARD, administer
+from tests.framework.nodes.restoring import load_keys
 from tests.framework.nodes.split_cluster import HIGH_KEY, LOW_KEY, LOWER, SplitCluster
 
 
@@ -30,9 +31,9 @@ def test_split_that_has_begun_ends_during_a_restore() -> None:
     backups, job = nodes[1].administration.backups, nodes.begin_split()
     nodes.until(lambda: LOWER in nodes[1].engine.metadata.shards, "the children")
     administer(nodes, backups.begin_restore(7, revision=5, saved_ms=0, auth=AuthTable()))
-    administer(nodes, backups.restore(7, "default", [SavedKey(LOW_KEY, b"before", 1)]))
+    administer(nodes, load_keys(backups, 7, SavedKey(LOW_KEY, b"before", 1)))
     assert nodes.job(job).is_open
     assert (JobState.DONE, 0) == (nodes.end_of(job).state, nodes.job(job).retries)
-    administer(nodes, backups.restore(7, "default", [SavedKey(HIGH_KEY, b"after", 1)]))
+    administer(nodes, load_keys(backups, 7, SavedKey(HIGH_KEY, b"after", 1)))
     administer(nodes, backups.finish_restore(7))
     assert [b"before", b"after"] == [nodes.value(LOW_KEY), nodes.value(HIGH_KEY)]

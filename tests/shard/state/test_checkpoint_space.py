@@ -259,7 +259,7 @@ def test_a_node_that_one_entry_has_filled_recovers_by_a_replay(allow_rounds: Cal
 @pytest.mark.slow
 def test_no_checkpoint_keeps_copied_pages_that_have_only_just_fit(allow_rounds: Callable[[], None]) -> None:
     """The file could never shrink again, and would leave the log no space."""
-    nodes = filled(free_bytes=1680 << 10)
+    nodes = filled(free_bytes=1720 << 10)
     node = nodes[1]
     delete_at_once(nodes)
     nodes.tick(REPLAY_EVERY_TICKS)
@@ -327,7 +327,7 @@ def test_a_large_commit_needs_room_on_a_majority() -> None:
     leader = nodes[1]
     leave_free(nodes[3], 2 * RESERVE)
     nodes.tick(20)
-    reserve = partial(leader.engine.storage.commit_space.reserve, leader.replica(), size=CommitSize(3 * RESERVE, 5000))
+    reserve = partial(leader.engine.storage.commit_space.reserve, leader.replica(), size=CommitSize(3 * RESERVE))
     leader.server.env.open_commits[b"first"] = 0
     reserve(b"first", grows=True)
     reserve(b"first", grows=True)
@@ -371,9 +371,9 @@ def test_a_delete_of_some_thousand_keys_needs_no_room() -> None:
     nodes = InProcessCluster(1)
     leader, nodes[1].disk_free = nodes.lead(), 0
     reserve = partial(leader.engine.storage.commit_space.reserve, leader.replica(), COMMIT_ID, grows=False)
-    reserve(CommitSize(200_000, 5000))
+    reserve(CommitSize(200_000))
     with pytest.raises(StorageFull):
-        reserve(CommitSize(8 * MIB, 200_000))
+        reserve(CommitSize(8 * MIB))
 
 
 def test_a_leadership_does_not_circle_between_nearly_full_disks() -> None:

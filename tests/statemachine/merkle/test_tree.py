@@ -208,7 +208,7 @@ def test_listing_with_the_right_number_of_keys_may_still_be_refused(
 
 
 def test_nothing_is_stored_before_the_conversion() -> None:
-    """Release 0.5.0 could not open such a file."""
+    """So a state without a tree can be opened on a full disk."""
     table = empty_memtable(MemoryRecords())
     for key in KEYS:
         table.put(key, record_of(key))

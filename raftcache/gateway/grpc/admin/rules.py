@@ -103,7 +103,6 @@ RULES: Final = {
     "CopyAuthTable": MethodRule(Privilege.BACKUP, Audit.ALWAYS),
     "ReportBackup": MethodRule(Privilege.BACKUP, Audit.ALWAYS),
     "BeginRestore": _ADMINISTER,
-    "RestoreKeys": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),
     "LoadRecords": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),  # A record can claim any size in its quota.
     "FinishRestore": _ADMINISTER,
     "ReportRestoreProgress": MethodRule(Privilege.ADMIN, Audit.PER_BACKUP),

@@ -60,7 +60,7 @@ USER_CALLS_AT_ONCE_MAX = CALLS_AT_ONCE_MAX // 2
 REQUEST_BYTES_MAX = 64 << 10
 """The maximum size of every admin request except those of `_LARGE_METHODS`. Requests hold names, addresses and
 reasons, some of which are stored in the cluster metadata."""
-_LARGE_METHODS = ("/BeginRestore", "/RestoreKeys", "/LoadRecords", "/RunRedisCommands")
+_LARGE_METHODS = ("/BeginRestore", "/LoadRecords", "/RunRedisCommands")
 
 
 class _AdminMethod:

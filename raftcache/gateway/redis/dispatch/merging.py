@@ -19,7 +19,7 @@ checked each of them for its own client. A combined call has these rules:
 - In doubt, it keeps its number and all its parts, even those whose client has hung up, because the session's cached
   reply has one item for each. The parts have the same deadline, so they can only time out together.
 - The leader rejects it if one part would hold up the others, for example because it needs the disk (see
-  `redis.execution.reruns`). A leader of release 0.5.0 runs it like a pipeline instead.
+  `redis.execution.reruns`).
 - A write waits at the leader while its key is being committed. So if this node has that key in flight, the write is
   combined only with those of the same key.
 

@@ -18,7 +18,6 @@ class MultiState:
         """Whether the client has sent MULTI, so that its commands are queued."""
         self.queued: list[CommandCall] = []
         self.outline = MultiOutline()
-        self.publishes = False
         self._steps = 0
         """The number of queued commands and keys. A command that EXEC must run exclusively counts as too many."""
         self.refused = False
@@ -100,9 +99,8 @@ class MultiState:
         self.outline.add(call, len(self.queued), self.selected or namespace)
         self.queued.append(call)
         self._steps += 1 + len(call.keys)
-        if call.command.needs is RequiredRight.PUBLISH:
-            self.publishes = True
-        elif call.command.handler.serve is not None or not call.pinned:
+        is_publish = call.command.needs is RequiredRight.PUBLISH
+        if not is_publish and (call.command.handler.serve is not None or not call.pinned):
             self._steps += AT_ONCE_MAX
         if call.command.handler.serve is None:
             for key in call.keys[:1] if call.pinned else call.keys:

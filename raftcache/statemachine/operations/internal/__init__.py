@@ -7,7 +7,7 @@
 - `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
 - `cached_slots`: records the slots whose keys clients may have in their caches.
 - `load`: copies the records of a backup into a namespace.
-- `restore`: ends the restore of a cluster, and loads keys for the command of release 0.5.
+- `restore`: ends the restore of a cluster, and applies the restored keys in a log of release 0.5.
 - `split`: copies a shard into two new ones, closes it, and opens them.
 - `system`: opens and closes client sessions.
 """

@@ -1,7 +1,7 @@
 """`Restore` raises a shard's revision and writes keys of a backup. Clients cannot send it.
 
-Only the `raftcache` command of release 0.5 still sends keys in this way; `load.py` has the current operations. But
-every restore of a cluster still ends with a `Restore` that has no keys.
+Every restore of a cluster ends with a `Restore` that has no keys; `load.py` has the operations that bring them. One with
+keys occurs only in a log of release 0.5, which must still be applied as it was then.
 
 The roots and the pages of collections may arrive in any order, and repeatedly. That is safe because leaders delete no
 page until the restore is over.

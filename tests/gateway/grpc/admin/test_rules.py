@@ -65,7 +65,7 @@ ADMITTED: dict[str, set[str]] = {
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
         ("ReportRestoreProgress", set()),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable ReportBackup", {"backup", "only-backup"}),
-        ("Init ReplaceNamespace BeginRestore RestoreKeys LoadRecords FinishRestore EnableAuth DisableAuth", set()),
+        ("Init ReplaceNamespace BeginRestore LoadRecords FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken DeleteLibraries", set()),
         ("ListTokens", {"nothing"}),
@@ -283,7 +283,7 @@ def test_audit_says_what_was_changed_and_holds_no_secret(cluster: AuthCluster) -
         cluster.call("DeleteUser", root, name="root")
     for _ in range(3):
         with pytest.raises(PreconditionFailed):
-            cluster.call("RestoreKeys", root, backup=7, keys=[{"key": b"card", "value": b"4111"}])
+            cluster.call("LoadRecords", root, backup=7, whole_cluster=True, keys=[b"card"], records=[b"4111"])
     assert [
         ("ok", "{name=ada roles=[readonly] password=<hidden>}"),
         ("ok", r"{name=r rights={keys=[{access=read namespace=* prefix='\xff'}]}}"),
