@@ -25,7 +25,6 @@ from raftcache.statemachine.operations import (
 )
 from raftcache.storage.data_directory import DataDirectory
 from tests.framework.nodes.cluster import DATA, InProcessCluster, InProcessNode, administer
-from tests.framework.nodes.metadata import cluster_info
 from tests.framework.processes.releases import NEXT_LEVEL
 
 pytestmark = pytest.mark.usefixtures("next_level")
@@ -33,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("next_level")
 
 @pytest.fixture
 def nodes() -> InProcessCluster:
-    """A cluster that began at the first level."""
+    """A cluster that began at the lowest level."""
     nodes = InProcessCluster(3, init=False)
     nodes.init(1, feature_level=BASE)
     nodes.lead()
@@ -62,24 +61,6 @@ def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
     assert {NEXT_LEVEL} == {required(node) for node in nodes}
     nodes.until(lambda: {NEXT_LEVEL} == {node.engine.feature_level for node in nodes}, "all to know the level")
     assert "nothing to do" in raise_level(nodes, 2)
-
-
-def test_full_disks_are_advised_to_finish_the_upgrade_first(nodes: InProcessCluster) -> None:
-    """That advice needs full disks, a level that is too low, and no node that is too old for the next one."""
-
-    def advised(*, oldest: int = NEXT_LEVEL) -> set[str]:
-        statuses = {node.node: node.server.status() for node in nodes}
-        statuses[nodes[3].node].feature_level = oldest
-        findings = cluster_info(nodes[1].engine.metadata, statuses).findings
-        return {each.code for each in findings if "upgrade --force" in each.advice.partition("delete keys")[0]}
-
-    for node in nodes:
-        node.disk_free = 64 << 20
-    nodes.until(lambda: {"disk_full", "shard_full"} == advised(), "the advice for the disks and the shard")
-    assert set() == advised(oldest=BASE)
-    raise_level(nodes)
-    nodes.tick(3)
-    assert (True, set()) == (nodes[1].server.status().disk_full, advised())
 
 
 @pytest.mark.slow
@@ -113,7 +94,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """The feature level is not raised if a node cannot record it, because of a full disk or an older release."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
-    with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\).*may no longer start"):
+    with pytest.raises(Unavailable, match=r"stays 2, because of node n3 \(3\).*may no longer start"):
         raise_level(nodes)
     nodes.hold_calls = lambda call: False
     assert {BASE} == {node.engine.feature_level for node in nodes}
@@ -161,9 +142,9 @@ def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster
 def test_node_of_an_older_release_holds_the_level() -> None:
     """A node of an older release blocks raising the feature level, and is named with its release."""
     info = ClusterInfo(ClusterId(7), 1, feature_level=BASE)
-    for number, (version, level) in enumerate((("0.5.0", NEXT_LEVEL), ("0.4.0", BASE)), 1):
+    for number, (version, level) in enumerate((("0.7.0", NEXT_LEVEL), ("0.6.0", BASE)), 1):
         info.nodes.append(NodeInfo(number, f"n{number}", "", "", "", True, version, feature_level=level))  # type: ignore[arg-type]
-    assert ["node n2 (2) runs release 0.4.0: upgrade it"] == feature_level_blockers(info, NEXT_LEVEL)
+    assert ["node n2 (2) runs release 0.6.0: upgrade it"] == feature_level_blockers(info, NEXT_LEVEL)
 
 
 def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:

@@ -115,7 +115,7 @@ class Replica:
         self.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
 
     def store_tree(self) -> None:
-        """Stores the Merkle tree, as a replica does at feature level 2."""
+        """Stores the Merkle tree, as a replica does in the background."""
         tree = self.machine.table.records.tree
         while not tree.is_stored:
             tree.convert_some()
@@ -281,7 +281,9 @@ def test_record_that_is_damaged_on_all_replicas_is_the_only_loss(replica: Replic
     assert ({KEYS[50]}, 1) == (set(KEYS) - saved.keys(), loss.count)
 
 
-@pytest.mark.parametrize(("has_tree", "lost"), [(False, KEYS[40:80]), (True, [KEYS[50]])], ids=["level 1", "level 2"])
+@pytest.mark.parametrize(
+    ("has_tree", "lost"), [(False, KEYS[40:80]), (True, [KEYS[50]])], ids=["without a tree", "with a tree"]
+)
 def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(
     replica: Replica, has_tree: bool, lost: list[bytes]
 ) -> None:

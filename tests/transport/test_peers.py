@@ -383,7 +383,7 @@ async def test_older_release_is_let_in_until_the_feature_level_is_raised() -> No
         one = await net.node(1)
         old = await net.dial(one, manual_identity(2))
         await old.read_kind(FrameType.HELLO_REPLY)
-        net.feature_level = 2
+        net.feature_level = 3
         late = await net.dial(one, manual_identity(3))
         refusal = decode_refusal(await late.read_kind(FrameType.REFUSE))
-        assert "feature level 2" in refusal.explanation
+        assert "feature level 3" in refusal.explanation

@@ -275,8 +275,7 @@ class SpaceReport(Struct):
     used_bytes: U64
     """What the records of all namespaces take on its disk."""
     bytes_max: dict[tuple[ShardId, int], U64] = {}
-    """The limits by shard and namespace number, as in `keys_max`. Those that are far off are left out."""
-    keys_max: dict[tuple[ShardId, int], U64] = {}
+    """The limits by shard and namespace number. Those that are far off are left out."""
     reached: dict[int, list[str]] = {}
     """The resources whose limit a namespace has reached, by its number."""
     protected: dict[tuple[ShardId, int], tuple[U64, U64]] = {}

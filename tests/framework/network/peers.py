@@ -240,9 +240,7 @@ def manual_identity(
     frame_bytes_max: int = 8 << 20,
     boot_position: BootPosition = NEVER_SEEN,
 ) -> PeerIdentity:
-    return PeerIdentity(
-        cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, boot_position=boot_position
-    )
+    return PeerIdentity(cluster, NodeId(node), incarnation, ("127.0.0.1", 9), frame_bytes_max, BASE, boot_position)
 
 
 FAST = PeerSettings(

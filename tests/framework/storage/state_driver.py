@@ -228,7 +228,7 @@ class Replica:
         return self.home.loop.result_of(self.store.verification.resume)
 
     def convert(self) -> None:
-        """Stores the Merkle tree, as a node does at feature level 2."""
+        """Stores the Merkle tree, as a node does in the background."""
         while not self.machine.table.records.tree.is_stored:
             self.machine.table.records.tree.convert_some()
 

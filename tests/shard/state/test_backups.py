@@ -22,6 +22,7 @@ from raftcache.storage.state.engine import ExportPiece
 from tests.framework.fakes.state import PagedExport
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.replica_state import make_cold
+from tests.framework.nodes.restoring import load_keys
 from tests.framework.nodes.watch_stream import Stream
 
 BACKUP = 7
@@ -42,9 +43,13 @@ def begin(nodes: InProcessCluster, backup: int = BACKUP) -> int:
     return ask(nodes, "begin_restore", backup=backup, revision=100, saved_ms=now_ms, auth=AuthTable()).spec.revision
 
 
+def load(nodes: InProcessCluster, *keys: SavedKey) -> None:
+    administer(nodes, load_keys(nodes.lead().administration.backups, BACKUP, *keys))
+
+
 def restore(nodes: InProcessCluster, *keys: SavedKey) -> int:
     revision = begin(nodes)
-    ask(nodes, "restore", "default", list(keys))
+    load(nodes, *keys)
     ask(nodes, "finish_restore")
     nodes.tick(3)
     return revision
@@ -267,7 +272,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster
     revisions.
     """
     revision = begin(nodes)
-    ask(nodes, "restore", "default", [SavedKey(b"a", b"1")])
+    load(nodes, SavedKey(b"a", b"1"))
     for node in nodes:
         node.crash()
     for node in nodes:
@@ -288,7 +293,7 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster)
     restore(nodes, SavedKey(b"k", b"old"))
     nodes.put(nodes.lead(), b"k", b"new")
     with pytest.raises(PreconditionFailed):
-        ask(nodes, "restore", "default", [SavedKey(b"k", b"old")])
+        load(nodes, SavedKey(b"k", b"old"))
     ask(nodes, "finish_restore")
     assert b"new" == nodes.get(nodes.lead(), b"k").result.entry.value
 
