@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import PreconditionFailed
+from raftcache.formats.feature_level import peer_level_min
 from raftcache.model.ids import ClusterId
 
 
@@ -39,12 +40,16 @@ class NodeIdentity:
                 f"the node at {self.address} belongs to cluster {self.cluster}, not to {metadata.cluster}: "
                 "check the address; if it is right, start that node on an empty data directory"
             )
-        if self.feature_level < metadata.feature_level:
+        self.check_release(metadata)
+        self.check_auth(metadata, "first run `raftcache auth enable`")
+
+    def check_release(self, metadata: ClusterMetadata) -> None:
+        """Raises `PreconditionFailed` if the node's release is too old for the cluster."""
+        if self.feature_level < (needed := peer_level_min(metadata.feature_level)):
             raise PreconditionFailed(
-                f"the cluster has feature level {metadata.feature_level}, and the release of the node at "
+                f"the cluster needs a release with feature level {needed}, and the release of the node at "
                 f"{self.address} supports levels up to {self.feature_level}: start a newer release on it"
             )
-        self.check_auth(metadata, "first run `raftcache auth enable`")
 
     def check_auth(self, metadata: ClusterMetadata, advice: str) -> None:
         """Raises `PreconditionFailed` with `advice` if the node requires access control while the cluster has it off.

@@ -17,11 +17,13 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.recovery.verify import survey_log
 from raftcache.statemachine.codec import PutRun, decode_batch
+from raftcache.statemachine.model.layout import TABLE_EXPIRY, TABLE_TREE, table_end
 from raftcache.statemachine.model.result_codec import encode_cached_result
 from raftcache.statemachine.model.results import Failure
 from raftcache.statemachine.operations import TAG_BY_OPERATION, Evict, PutMany
 from raftcache.statemachine.tables.meta import ShardPhase
 from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.lmdb.pages import CommitReader
 from raftcache.storage.state.manifest import CheckpointManifest, read_manifest
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.target import Target
@@ -67,6 +69,15 @@ def contents(node: Node) -> Baseline:
 def manifests(data: Path) -> dict[str, CheckpointManifest]:
     """Returns the manifest of each replica's checkpoint, by its directory."""
     return {directory: read_manifest(OsDisk(), directory)[0] for directory in map(str, data.glob("replicas/*"))}
+
+
+def converted_shards(data: Path) -> int:
+    """Returns the number of checkpoints in a data directory that have a Merkle tree and entries of an expiry index."""
+    found = 0
+    for directory, manifest in manifests(data).items():
+        with closing(CommitReader(manifest.data_path(directory), manifest.checkpoint.root)) as reader:
+            found += all(any(reader.scan(table, table_end(table))) for table in (TABLE_TREE, TABLE_EXPIRY))
+    return found
 
 
 def _logs(data: Path) -> dict[int, list[LogEntry]]:

@@ -61,7 +61,7 @@ def upgrade(
     raftcache cluster upgrade --dry-run
     raftcache cluster upgrade
     raftcache cluster upgrade --run 'ssh {host} sudo ./upgrade.sh'
-    raftcache cluster upgrade --to 0.5.0        roll back
+    raftcache cluster upgrade --to 0.6.0        roll back
     """
     cluster = fetch_cluster(target)
     plan = RollingPlan(cluster, choose_release(cluster, to), force=force)

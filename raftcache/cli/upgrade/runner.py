@@ -21,7 +21,7 @@ from raftcache.cli.cluster.status_view import Cluster
 from raftcache.cli.upgrade.plan import FinishRestart, RestartHost, RollingPlan, WaitForCluster
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.errors import PreconditionFailed, RaftCacheError
-from raftcache.formats.feature_level import BASE, FIRST_RELEASES
+from raftcache.formats.feature_level import BASE, FIRST_RELEASES, peer_level_min
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import CliError, ExitCode
 from raftcache.toolkit.options import Target
@@ -33,6 +33,8 @@ POLL_SECONDS = 0.5
 CALL_SECONDS = 15.0
 """Timeout of one admin call across all endpoints. It allows for several elections."""
 STANDARD_ERROR = 2
+OLDEST_READABLE_RELEASE = "0.5.0"
+"""The oldest release whose data directories this one opens."""
 
 
 def fetch_cluster(target: Target) -> Cluster:
@@ -56,7 +58,7 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
     `CliError` if the cluster cannot move to it node by node.
     """
     for node in cluster.nodes:
-        if node.version and is_older(node.version, than=FIRST_RELEASES[BASE]):
+        if node.version and is_older(node.version, than=OLDEST_READABLE_RELEASE):
             raise CliError(
                 f"{node.name} runs {node.version}, and release {VERSION} cannot read its data directory: "
                 "this cluster cannot be upgraded node by node",
@@ -69,6 +71,8 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
         raise CliError(
             f"{release!r} is not a release number", code=ExitCode.USAGE, hint=f"specify a release, as in --to {VERSION}"
         )
+    if cluster.feature_level < BASE:
+        _check_level_1(cluster, release)
     oldest = FIRST_RELEASES.get(max(cluster.feature_level, BASE))
     if oldest is None:
         # Only a newer command knows which releases can start at that level.
@@ -79,9 +83,9 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
                 code=ExitCode.PRECONDITION,
                 hint=f"to roll back, use the `raftcache` command of release {oldest}",
             )
-    if is_older(release, than=FIRST_RELEASES[BASE]):
+    if is_older(release, than=OLDEST_READABLE_RELEASE):
         raise CliError(
-            f"release {release} cannot read the data directories of {FIRST_RELEASES[BASE]} or later",
+            f"release {release} cannot read the data directories of {OLDEST_READABLE_RELEASE} or later",
             code=ExitCode.PRECONDITION,
             hint=f"choose {oldest} or newer, or restore a backup of {release} into a new cluster of that release",
         )
@@ -92,6 +96,27 @@ def choose_release(cluster: Cluster, wanted: str | None) -> str:
             hint=f"choose {oldest} or newer",
         )
     return release
+
+
+def _check_level_1(cluster: Cluster, release: str) -> None:
+    """Raises `CliError` if moving a cluster at level 1 to `release` involves a release that this one refuses there."""
+    first = FIRST_RELEASES[peer_level_min(cluster.feature_level)]
+    refusal = f"at feature level {cluster.feature_level}, nodes of {first} or later cannot work beside older ones"
+    for node in cluster.nodes:
+        if node.version and is_older(node.version, than=first):
+            raise CliError(
+                f"{node.name} runs {node.version}, and {refusal}; nothing was changed",
+                code=ExitCode.PRECONDITION,
+                hint=f"upgrade to {FIRST_RELEASES[BASE]} first, and raise the level with the `raftcache cluster upgrade` of "
+                f"that release; or stop all nodes, start {first} or later on them, and run this command again; see "
+                "`raftcache help upgrade`",
+            )
+    if is_older(release, than=first):
+        raise CliError(
+            f"the cluster cannot go back to {release} node by node: {refusal}",
+            code=ExitCode.PRECONDITION,
+            hint=f"choose {first} or newer, or restore a backup of {release} into a new cluster of that release",
+        )
 
 
 def check_no_rollback(cluster: Cluster, release: str) -> None:

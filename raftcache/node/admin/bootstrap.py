@@ -22,6 +22,7 @@ from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.catalog.settings import DEFAULTS, parse_replica_count
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import InitInProgress, InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
+from raftcache.formats.feature_level import BASE
 from raftcache.model.ids import ClusterId, NodeId
 from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
@@ -188,7 +189,7 @@ class ClusterBootstrap:
                 raise PreconditionFailed(conflict)
         _check_names_differ(members)
         entries = [member.entry for member in members.values()]
-        level = min(member.feature_level for member in members.values())
+        level = max(BASE, min(member.feature_level for member in members.values()))
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
         plan = initial_metadata(
             cluster,
@@ -202,6 +203,7 @@ class ClusterBootstrap:
         if for_restore:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
         for member in members.values():
+            member.check_release(plan)
             member.check_auth(plan, "specify the first administrator with `raftcache init --admin NAME`")
         self._check_no_other_init()
         self._node.save_plan(plan)

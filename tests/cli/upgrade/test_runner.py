@@ -148,9 +148,9 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
 @pytest.mark.parametrize(
     ("unfinished", "words", "goes_on"),
     [
-        ("0.5.0", [], False),
-        ("0.5.0", ["--dry-run"], False),
-        ("0.5.0", ["--to", VERSION], True),
+        ("0.6.0", [], False),
+        ("0.6.0", ["--dry-run"], False),
+        ("0.6.0", ["--to", VERSION], True),
         (VERSION, [], True),
         ("", [], True),
     ],
@@ -166,7 +166,7 @@ def test_an_unfinished_rollback_is_abandoned_only_on_purpose(
     if goes_on:
         assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
     else:
-        assert (ExitCode.PRECONDITION, [], True) == (result.exit_code, admin.changes, "--to 0.5.0" in result.stderr)
+        assert (ExitCode.PRECONDITION, [], True) == (result.exit_code, admin.changes, "--to 0.6.0" in result.stderr)
 
 
 def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
@@ -181,7 +181,8 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     ("words", "code", "said"),
     [
         (["--to", "latest"], ExitCode.USAGE, "is not a release number"),
-        (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.5.0 or newer"),
+        (["--to", "0.1.1"], ExitCode.PRECONDITION, "choose 0.6.0 or newer"),
+        (["--to", "0.5.0"], ExitCode.PRECONDITION, "0.5.0 cannot start at feature level 2"),
         (["--to", "0.4.0"], ExitCode.PRECONDITION, "0.4.0 cannot read the data directories"),
         (["--run", "true"], ExitCode.USAGE, "must contain {host}"),
         (["--run", "false {host}"], ExitCode.FAILURE, "`false n1` exited with status 1"),
@@ -207,6 +208,33 @@ def test_upgrade_from_a_release_with_other_formats_is_refused(run: Run, admin: F
     assert (ExitCode.PRECONDITION, []) == (result.exit_code, admin.changes)
     assert "n2 runs 0.4.0" in result.stderr
     assert "raftcache backup save" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("versions", "words", "said"),
+    [
+        (["0.5.0"] * 3, [], "stop all nodes"),
+        (["0.6.0"] * 3, ["--force"], "stop all nodes"),
+        ([VERSION, "", "0.6.0"], ["--dry-run"], "n3 runs 0.6.0"),
+        ([VERSION] * 3, ["--to", "0.6.0"], "cannot go back to 0.6.0"),
+        ([VERSION] * 3, ["--to", "0.5.0"], "cannot go back to 0.5.0"),
+        ([VERSION] * 3, [], ""),
+    ],
+)
+def test_cluster_at_level_1_never_mixes_releases(
+    run: Run, admin: FakeAdmin, versions: list[str], words: list[str], said: str
+) -> None:
+    """The nodes would refuse each other. Once all of them run this release, the level is raised."""
+    cluster = small_cluster()
+    cluster.feature_level = 1
+    for node, version in zip(cluster.nodes, versions, strict=True):
+        node.version = version
+    admin.clusters = [cluster]
+    result = run("cluster", "upgrade", *words, "--run", "false {host}", "--endpoint", admin.address)
+    if said:
+        assert (ExitCode.PRECONDITION, [], True) == (result.exit_code, admin.changes, said in result.stderr)
+    else:
+        assert [admin_pb2.RaiseFeatureLevelRequest()] == changes_of_level(admin)
 
 
 def test_older_command_does_not_go_back_below_a_level_that_it_does_not_know(run: Run, admin: FakeAdmin) -> None:

@@ -18,13 +18,13 @@ A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
 """Node ids of a realistic size."""
 CLUSTER = 17237436991929493444
 """A cluster id that a JSON number cannot hold exactly: jq would round it to end in 494000."""
-PREVIOUS_BUILD = "0.5.0.dev"
+PREVIOUS_BUILD = "0.6.0.dev"
 """The version that the fake nodes report. It is older than this tree, and has the same formats."""
 
 
 def small_cluster() -> admin_pb2.GetClusterResponse:
     """Returns the description of a healthy cluster with three nodes, the catalog and one shard."""
-    cluster = admin_pb2.GetClusterResponse(cluster=CLUSTER, epoch=3, failure_tolerance=1, healthy=True, feature_level=1)
+    cluster = admin_pb2.GetClusterResponse(cluster=CLUSTER, epoch=3, failure_tolerance=1, healthy=True, feature_level=2)
     for number, (node, name) in enumerate(((A, "n1"), (B, "n2"), (C, "n3"))):
         cluster.nodes.add(
             node=node,

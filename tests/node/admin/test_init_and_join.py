@@ -262,6 +262,19 @@ def test_node_of_another_cluster_is_refused() -> None:
     assert nodes[4].server.cluster != nodes[1].server.cluster
 
 
+@pytest.mark.interpreted
+def test_init_with_a_node_of_level_1_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The other members would refuse that node, so none of them becomes a member."""
+    nodes = blank()
+    old = nodes[3].server
+    assert old is not None
+    identity = replace(old.identity(), feature_level=1)
+    monkeypatch.setattr(old, "identity", lambda: identity)
+    with pytest.raises(PreconditionFailed, match="supports levels up to 1: start a newer release"):
+        init(nodes, nodes[1])
+    assert {None} == {node.server.cluster for node in nodes if node.server is not None}
+
+
 def test_init_of_part_of_a_cluster_is_refused() -> None:
     """A repeated `init` with fewer or more nodes than the first is refused."""
     nodes = blank(4)
