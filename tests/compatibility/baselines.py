@@ -29,6 +29,12 @@ ACCEPTED: dict[str, str] = {
 whose upgrade step is in the changelog, a change that waits for a feature level, and a new name that no user or node sees.
 """
 
+RETIRED_TAGS = {"an operation": {67}, "a result": {12}}
+"""The tags that a recorded release has and this one lacks, by the name of their format. They must never be used again.
+These are `ListKeys` and its result, which were never stored, and which nodes send only at feature level 1.
+"""
+ACCEPTED |= {f"{name}: <{tag}>{{}}": "it is retired" for name, tags in RETIRED_TAGS.items() for tag in tags}
+
 _MAY_CHANGE: dict[str, Callable[[Any, Any], bool]] = {
     "accepts": lambda old, new: set(old) <= set(new),
     "bases": lambda old, new: set(old) <= set(new),

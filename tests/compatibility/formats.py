@@ -39,7 +39,7 @@ from raftcache.storage.wal import format as wal
 from raftcache.transport import handshake, outbound, requests, snapshots
 from raftcache.transport.codec import encode_head
 from raftcache.transport.frames import FrameType, encode_frame
-from tests.compatibility.baselines import ACCEPTED, Baseline
+from tests.compatibility.baselines import ACCEPTED, RETIRED_TAGS, Baseline
 from tests.framework.sources import TOP
 
 _JSON_FILES = {
@@ -200,6 +200,8 @@ def misread_samples(recorded: Baseline, formats: dict[str, Format[Any]]) -> list
         parse = (json if is_json else msgpack).decode
         for text in recorded[name]["samples"]:
             old = text.encode() if is_json else bytes.fromhex(text)
+            if name in RETIRED_TAGS and parse(old)[0] in RETIRED_TAGS[name]:
+                continue
             try:
                 new = form.encode(form.decode(old))
             except (ValueError, RaftCacheError) as error:

@@ -15,11 +15,14 @@ from raftcache.catalog.settings import SETTINGS
 from raftcache.formats.struct_format import U8, Format, Packed
 from raftcache.shard.rpc import messages
 from raftcache.statemachine.codec import decode_operation
+from raftcache.statemachine.model.result_codec import OUTCOME_BY_TAG
+from raftcache.statemachine.model.results import Result, SentError
+from raftcache.statemachine.operations import OPERATION_BY_TAG
 from raftcache.storage.wal import format as wal
 from raftcache.version import VERSION
 from tests.compatibility import __main__ as recorder
 from tests.compatibility import formats, json_output, public_api
-from tests.compatibility.baselines import RELEASES, THIS_RELEASE, breaks, load, unrecorded
+from tests.compatibility.baselines import RELEASES, RETIRED_TAGS, THIS_RELEASE, breaks, load, unrecorded
 from tests.framework.cli.command_tree import ALL
 
 NEWEST = RELEASES[-1]
@@ -38,6 +41,27 @@ def test_formats_and_interfaces_of_a_release_are_kept(release: Path, name: str) 
 def test_messages_of_a_release_are_read_and_written_alike(release: Path) -> None:
     """So either release can be the sender."""
     assert [] == formats.misread_samples(load(release, "samples"), formats.declared())
+
+
+def test_each_result_keeps_its_tag() -> None:
+    """Sessions store the tags, and the baselines would not notice if two results with the same fields swapped theirs."""
+    released = """
+        SentError GetResult WriteResult PutManyResult Failure CommitResult CheckUnchangedResult IncrementResult
+        OutOfBoundsResult AppendResult TransactionResult ScanResult ListKeysResult PickKeyResult KeyCountResult
+        DeleteManyResult LeaseResult RevokeLeaseResult LockResult SessionResult CloseSessionResult InternalResult
+    """
+    expected = {tag: name for tag, name in enumerate(released.split()) if tag not in RETIRED_TAGS["a result"]}
+    assert expected == {tag: kind.__name__ for tag, kind in OUTCOME_BY_TAG.items()}
+    assert {SentError, *get_args(Result)} == set(OUTCOME_BY_TAG.values())
+
+
+@pytest.mark.parametrize(("name", "tags"), [("an operation", OPERATION_BY_TAG), ("a result", OUTCOME_BY_TAG)])
+def test_retired_tags_are_not_used_again(name: str, tags: dict[int, type]) -> None:
+    """The baselines accept any change of those tags, so exactly they must be missing."""
+    recorded = {
+        msgpack.decode(bytes.fromhex(s))[0] for each in RELEASES for s in load(each, "samples")[name]["samples"]
+    }
+    assert RETIRED_TAGS[name] == recorded - tags.keys()
 
 
 @pytest.mark.slow
