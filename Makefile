@@ -176,7 +176,7 @@ test-long: setup redis-sources $(NODE_MODULES)/.installed .venv-site/.installed 
 	@for group in server s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done
 	$(BIN)/python $(PYTEST) -m long --ignore=tests/deploy/test_release.py $(addprefix --ignore=,$(UPGRADE_TESTS)) $(PYTEST_ARGS)
 
-# make test-upgrade FROM=v0.5.0       starts from that commit; the default is the previous release. Both sides run interpreted, in .venv
+# make test-upgrade FROM=v0.6.0       starts from that commit; the default is the previous release. Both sides run interpreted, in .venv
 # make test-upgrade NATIVE=1 OLD=../old/build/native      goes from that compiled tree to the compiled build
 UPGRADE_TESTS := tests/compatibility/test_rolling_upgrade.py tests/compatibility/test_large_upgrade.py
 

@@ -10,6 +10,7 @@ A *fixture* is data that the release has written.
 - `sample_data`: writes data of every kind into a cluster, and reads all of it back.
 - `stored`: the fixtures: a data directory and its backups.
 - `older_release`: the sources of the release from which the tests of upgrades start.
+- `power`: cuts the power of real nodes.
 - `next_release`: a made-up release that adds whatever a release may add without a feature level.
 - `__main__`: records all of them.
 """

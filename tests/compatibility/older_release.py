@@ -2,6 +2,7 @@
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 from tests.compatibility.baselines import RELEASES, THIS_RELEASE
@@ -19,18 +20,26 @@ def _git(*words: str) -> bytes:
     return subprocess.check_output(["git", *words], cwd=top)
 
 
-def _commit() -> str:
-    """Returns `UPGRADE_FROM`, or else the commit of the previous release. A clone need not have its tag."""
-    previous = [release.name for release in RELEASES if release.name != THIS_RELEASE][-1]
-    commit = os.environ.get("UPGRADE_FROM") or _git("log", "-1", "--format=%h", f"--grep=^Release {previous}$").decode()
-    assert commit, f"this clone has no commit `Release {previous}`: name another commit in the variable UPGRADE_FROM"
+def _commit_of(release: str) -> str:
+    """Returns the commit of a release. A clone need not have its tag."""
+    commit = _git("log", "-1", "--format=%h", f"--grep=^Release {release}$").decode()
+    assert commit, f"this clone has no commit `Release {release}`: fetch the whole history"
     return commit.strip()
 
 
-def export(tree: Path) -> Path:
-    """Writes all files of the older release to the new directory `tree`, and returns that directory."""
-    commit = _commit()
+def export(tree: Path, release: str = "") -> Path:
+    """Writes all files of `release` to the new directory `tree`, and returns that directory. The default is the commit
+    in the variable `UPGRADE_FROM`, or else the previous release.
+    """
+    previous = [each.name for each in RELEASES if each.name != THIS_RELEASE][-1]
+    commit = _commit_of(release) if release else os.environ.get("UPGRADE_FROM") or _commit_of(previous)
     print(f"upgrading from {commit}")
     tree.mkdir()
     subprocess.run(["tar", "-xC", tree], input=_git("archive", commit), check=True)
     return tree
+
+
+def run(tree: Path, *words: str) -> None:
+    """Runs the `raftcache` command of the release in `tree`, which must succeed."""
+    command = [sys.executable, "-m", "raftcache.cli", *words]
+    subprocess.run(command, cwd=tree, env=os.environ | {"PYTHONPATH": str(tree)}, check=True, timeout=600)

@@ -1,13 +1,12 @@
 """A cluster of the previous release with a million keys is upgraded, rolled back, and upgraded for good.
 
 The nodes have default settings, and `raftcache cluster upgrade` decides when each of them restarts. Clients keep
-reading, overwriting and deleting the keys, so the new release builds its indexes while the data changes.
+reading, overwriting and deleting the keys.
 """
 
 import hashlib
 import math
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -20,12 +19,12 @@ from random import Random
 import pytest
 
 import raftcache
-from faults.system.disks import DiskFailed, Loop
+from faults.system.disks import Loop
 from raftcache import ops
 from raftcache.client.model.options import DEFAULT_TIMEOUT_SECONDS
 from raftcache.formats import feature_level
 from raftcache.toolkit.exits import ExitCode
-from tests.compatibility import sample_data
+from tests.compatibility import power, sample_data
 from tests.compatibility.older_release import HARMFUL_EVENTS
 from tests.framework.cli.shell import Shell
 from tests.framework.deployments import load
@@ -33,7 +32,6 @@ from tests.framework.processes.background_clients import BackgroundClient, Count
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.operator import operate
 from tests.framework.processes.ports import free_port
-from tests.framework.resources import NotTested
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3600)]
 
@@ -45,7 +43,6 @@ KEYS_PER_BATCH = 1000
 CHANGES_PER_TURN = 20
 PATIENT_SECONDS = 300.0
 """A timeout that outlasts the restart of all nodes."""
-DISK_BYTES = 8 << 30
 EXPIRING_KEYS = 5000
 EVICTED_KEYS = 10_000
 
@@ -193,7 +190,7 @@ class Upgrade:
         return time.monotonic() - began
 
     def _write_expiring_keys(self, *, ttl: float) -> None:
-        """Writes keys that outlive the conversion, so that only the new expiry index can lead to their removal."""
+        """Writes keys that outlive the upgrade, so that the new release must remove them."""
         sample_data.run(self._cluster.nodes[0], "namespace create expiring")
         with raftcache.Client(self._cluster.endpoints, namespace="expiring", timeout=PATIENT_SECONDS) as client:
             client.batch([ops.put(str(number), b"", ttl=ttl) for number in range(EXPIRING_KEYS)])
@@ -202,15 +199,6 @@ class Upgrade:
     def _stored_keys(self, namespace: str) -> int:
         """Returns the number of keys that take space, which includes expired ones that have not been removed."""
         return int(sample_data.run(self._cluster.nodes[0], f"namespace show {namespace}")["keys"])
-
-    def unconverted_replicas(self) -> int:
-        """Returns the number of replicas that have not yet stored the indexes of the new feature level."""
-        converted = [{event["shard"] for event in node.events("state_converted")} for node in self._cluster.nodes]
-        return sum(len(set(range(1, SHARDS + 1)) - shards) for shards in converted)
-
-    def wait_for_conversion(self) -> None:
-        wait_until(lambda: not self.unconverted_replicas(), "the stored indexes", 600, poll_seconds=1)
-        assert EXPIRING_KEYS == self._stored_keys("expiring")
 
     def check(self) -> None:
         """Asserts that every node has every acknowledged write and intact files, and that keys from before the upgrade
@@ -251,7 +239,6 @@ def test_a_million_keys_are_upgraded_without_a_client_error(tmp_path: Path, olde
     ):
         with upgrade.under_load(), older_client_writing(cluster, older_tree):
             upgrade.upgrade_roll_back_and_upgrade()
-            upgrade.wait_for_conversion()
             operate(cluster, "cluster", "restart")
         upgrade.check()
         node = cluster.nodes[0]
@@ -261,36 +248,14 @@ def test_a_million_keys_are_upgraded_without_a_client_error(tmp_path: Path, olde
         assert (ExitCode.USAGE, True) == (node.exit_status, "feature level" in node.tail(5))
 
 
-@pytest.fixture
-def disks(tmp_path: Path) -> Iterator[list[Loop]]:
-    """A disk that can lose power for each of three nodes, linked as its data directory."""
-    with ExitStack() as stack:
-        try:
-            disks = [stack.enter_context(closing(Loop(tmp_path / f"n{at}", DISK_BYTES))) for at in (1, 2, 3)]
-        except DiskFailed as error:
-            raise NotTested(f"cannot mount a disk: {error}") from error
-        for disk in disks:
-            (disk.path / "data").mkdir()
-            (disk.directory / "data").symlink_to(disk.path / "data")
-        yield disks
-
-
 def test_kills_and_power_cuts_during_the_upgrade_lose_nothing(
     tmp_path: Path, older_tree: Path, disks: list[Loop]
 ) -> None:
-    """Each release starts on files that the other has left in a crash, and one power cut interrupts the conversion."""
+    """Each release starts on files that the other has left in a crash, and two power cuts follow the upgrade."""
     random = Random(1)
 
     def cut_power(*, staying_down: Node | None = None) -> None:
-        for node in cluster.nodes:
-            node.send(signal.SIGSTOP)  # Otherwise a node could see its disk fail, which it cannot in a real power cut.
-        for disk in disks:
-            disk.write_back_some("**/data.mdb", random)
-        for disk in disks:
-            disk.shut_down()
-        for node, disk in zip(cluster.nodes, disks, strict=True):
-            node.kill()
-            disk.remount()
+        power.cut(cluster.nodes, disks, random)
         cluster.restart(*(node for node in cluster.nodes if node is not staying_down))
 
     def kill_another_node(stopped: Node) -> None:
@@ -322,10 +287,7 @@ def test_kills_and_power_cuts_during_the_upgrade_lose_nothing(
     ):
         with upgrade.under_load():
             upgrade.upgrade_roll_back_and_upgrade(inject_next_fault)
-            wait_until(lambda: upgrade.unconverted_replicas() < 3 * SHARDS, "the first conversion", 600)
-            assert upgrade.unconverted_replicas(), "the larger shard is still being converted"
             cut_power()
-            upgrade.wait_for_conversion()
             upgrade.wait_for_writes()
             cut_power()
         upgrade.check()
