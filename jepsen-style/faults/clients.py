@@ -31,8 +31,8 @@ from faults.history import Json, Op, Status
 from faults.scenarios.exchange import Exchange
 from faults.system.users import ADMIN, PASSWORD, metadata_of, redis_url
 from raftcache.admin.v1 import admin_pb2_grpc
-from raftcache.client.transport.grpcio_transport import failure_from_call
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
+from tests.framework.network.grpc_errors import failure_from_call
 
 CALL_SECONDS = (0.5, 1.0, 2.5)
 """The timeouts from which each call draws one. Short ones let a client see both sides of a partition before the old

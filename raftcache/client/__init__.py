@@ -26,7 +26,7 @@
 - `model`: operations, conditions, results, errors and options.
 
 Rules of this package:
-- it imports protobuf and googleapis-common-protos, grpcio only for the admin commands, and nothing of the server;
+- it imports protobuf and googleapis-common-protos, but not grpcio, and nothing of the server;
 - a flow decides and never waits. A driver waits and never decides. A transport reports the outcome of a call, and
   whether the node can have received it;
 - a write whose outcome is unknown raises `AmbiguousResult`. It is never reported as a failure or as a success.

@@ -23,7 +23,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.client.flows.authorization import AuthorizationHeader
-from raftcache.client.flows.failure import CallFailure
+from raftcache.client.flows.failure import CallFailure, never_sent
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.ops import UnaryMethod
@@ -91,8 +91,8 @@ class AdminClient:
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
-        # Imported late, so that the commands of a module that make no admin call do not pay for grpcio.
-        from raftcache.client.transport.grpcio_transport import GrpcioTransport
+        # Imported late, so that the commands of a module that make no admin call do not pay for HTTP/2.
+        from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 
         require_cluster(target)
         self._target = target
@@ -110,7 +110,7 @@ class AdminClient:
             allow_plaintext=target.allow_plaintext,
         )
         self._authorization = AuthorizationHeader(target.credentials, self._clock)
-        self._transport = GrpcioTransport(options)
+        self._transport = BlockingTransport(options)
 
     def __enter__(self) -> AdminClient:
         return self
@@ -300,11 +300,24 @@ class AdminClient:
     def _call(
         self, endpoint: str, request: AdminRequest[Response], seconds: float, can_fail_over: bool
     ) -> Response | CallFailure:
-        """Sends one call to one endpoint with a timeout of `seconds`. A failure is returned, not raised."""
+        """Sends one call to one endpoint with a timeout of `seconds`. A failure is returned, not raised.
+
+        If the endpoint is a name for several nodes, and one of them hangs, the call goes to the next.
+        """
+        until_ns = self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
         call = ClientCall(endpoint, _METHODS[type(request)], request, seconds, self._cluster, can_fail_over)
         call.authorization = self._authorization.current()
-        result: Response | CallFailure = self._transport.call(call)
-        return result
+        while True:
+            result: Response | CallFailure = self._transport.call(call)
+            if not (isinstance(result, CallFailure) and result.definite):
+                return result
+            if result.timed_out and seconds > 0:
+                return never_sent(endpoint, f"it does not respond within {seconds:.2g} s")
+            call.timeout = (until_ns - self._clock.monotonic_ns()) / NS_PER_SECOND - RETRY_PAUSE_SECONDS
+            may_retry = result.unreachable and not can_fail_over and call.timeout > RETRY_PAUSE_SECONDS
+            if not (may_retry and self._transport.has_untried_address(endpoint)):
+                return result
+            time.sleep(RETRY_PAUSE_SECONDS)
 
     def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:
         """Returns the error for a call that has failed on every endpoint."""

@@ -1,7 +1,7 @@
 """Lets Ctrl-C and SIGTERM end a command cleanly, also during a long wait.
 
 Python runs a signal's handler between two bytecodes. A signal does not interrupt a blocking system call if it arrives
-just before the call, or on another thread, such as one of grpcio. So a wait here consists of many short calls.
+just before the call, or on another thread, such as one that connects. So a wait here consists of many short calls.
 """
 
 import signal

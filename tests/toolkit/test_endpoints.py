@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.client.transport import grpcio_transport
+from raftcache.client.transport.http2 import reconnect
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
 from raftcache.toolkit import admin_client as admin_module
 from raftcache.toolkit.exits import ExitCode
@@ -89,7 +89,7 @@ def test_a_wait_leaves_a_node_that_is_cut_off_meanwhile(
 
 def test_a_distant_node_is_waited_for_if_the_others_are_down(admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
     """Connecting to it takes longer than a call waits while it has other endpoints to try."""
-    monkeypatch.setattr(grpcio_transport, "FAILOVER_DELAY_SECONDS", -1.0)
+    monkeypatch.setattr(reconnect, "FAILOVER_DELAY_SECONDS", -1.0)
     target = Target((admin.address, "127.0.0.1:9"), "--endpoints", 60)
     with admin_module.AdminClient(target) as client:
         assert client.cluster().healthy

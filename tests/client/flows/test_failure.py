@@ -13,7 +13,6 @@ from raftcache import errors
 from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import ConditionFailed
 from raftcache.client.model.results import Entry
-from raftcache.client.transport.grpcio_transport import DETAILS_TRAILER, NEVER_CONNECTED, OPTIONS, failure_from_call
 from raftcache.errors import (
     BatchTooLarge,
     Corruption,
@@ -28,6 +27,7 @@ from raftcache.errors import (
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail, status_code
 from raftcache.model.ids import ShardId
 from raftcache.v1 import types_pb2
+from tests.framework.network.grpc_errors import DETAILS_TRAILER, NEVER_CONNECTED, failure_from_call
 
 
 def of_status(code: grpc.StatusCode, message: str, details: bytes | None = None) -> CallFailure:
@@ -130,8 +130,8 @@ def test_corruption_is_retried_where_that_is_safe() -> None:
 
 
 def test_the_installed_grpc_says_that_it_could_not_connect() -> None:
-    """The installed grpcio still uses the message by which the client recognises a request that was never sent."""
-    with grpc.insecure_channel("127.0.0.1:1", OPTIONS) as channel:
+    """The installed grpcio still uses the message by which the fault tests recognise a request that was never sent."""
+    with grpc.insecure_channel("127.0.0.1:1", [("grpc.enable_http_proxy", 0)]) as channel:
         call = channel.unary_unary("/a/b", request_serializer=bytes, response_deserializer=bytes)
         with pytest.raises(grpc.RpcError) as raised:
             call(b"x", timeout=60)

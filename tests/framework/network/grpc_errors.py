@@ -2,11 +2,16 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from typing import Any
 
 import grpc
 from google.rpc import error_details_pb2, status_pb2
 
+from raftcache.client.flows.failure import CallFailure, failure_from_status, never_sent
+
 DETAILS_TRAILER = "grpc-status-details-bin"
+NEVER_CONNECTED = "failed to connect to all addresses"
+"""grpcio's text for a call that could not connect. If it changes, the outcome of such a call counts as unknown."""
 
 
 @dataclass(slots=True)
@@ -30,6 +35,15 @@ def refusal_of(error: grpc.RpcError) -> Refusal:
             for packed in status_pb2.Status.FromString(value).details:
                 _read(packed, refusal)
     return refusal
+
+
+def failure_from_call(endpoint: str, call: Any) -> CallFailure:
+    """Converts the status of a failed grpcio call to a `CallFailure`. `call` is the call object or its `RpcError`."""
+    code, message, trailers = call.code(), call.details() or "", call.trailing_metadata()
+    if code is grpc.StatusCode.UNAVAILABLE and message.startswith(NEVER_CONNECTED):
+        return never_sent(endpoint, message)
+    details = next((value for key, value in trailers or () if key == DETAILS_TRAILER), b"")
+    return failure_from_status(endpoint, code.value[0], message, details if isinstance(details, bytes) else b"")
 
 
 def _read(packed: object, refusal: Refusal) -> None:

@@ -22,8 +22,8 @@ from faults.history import Json, Op, Status
 from faults.system.processes import Node, became_true, wait_until
 from faults.system.users import PASSWORD
 from raftcache.admin.v1 import admin_pb2, auth_pb2
-from raftcache.client.transport.grpcio_transport import failure_from_call
 from raftcache.v1 import kv_pb2
+from tests.framework.network.grpc_errors import failure_from_call
 
 Command: TypeAlias = Callable[[NemesisContext, Sequence[Node]], Awaitable[None]]
 

@@ -15,6 +15,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from raftcache.client.transport.http2 import reconnect
@@ -165,32 +166,34 @@ def open_connection(
     A failure is returned, at the latest after `CONNECT_SECONDS`.
     """
     seconds_left, connection, tls = _countdown(clock, reconnect.CONNECT_SECONDS), None, None
+    candidates = 1
     try:
         if files is not None:
             files.reload()
             tls = files.current
-        connected = _connected_socket(endpoint, tls, seconds_left, failed_before=failed_before)
+        host, addresses = _resolve(endpoint, failed_before=failed_before)
+        connected = _first_to_connect(deque(addresses), seconds_left)
+        candidates = len(addresses)
+        connected = _prepare_socket(connected, host, tls, seconds_left)
         connection = BlockingConnection(endpoint, connected, clock, on_silent, tls=tls is not None)
         _await_settings(connection, seconds_left)
     except (OSError, ValueError, OverflowError) as error:
         failure = reconnect.explain_dial_error(error, connection)
         if connection is not None:
             connection.close(failure.message)
-        return failure
+        return replace(failure, addresses=candidates)
     if not connection.http2.streams_available:
         why = "the node closed the connection immediately"
         connection.close(why)
-        return reconnect.DialFailure(why)
+        return reconnect.DialFailure(why, addresses=candidates)
     return connection
 
 
-def _connected_socket(
-    endpoint: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float], *, failed_before: int
-) -> socket.socket:
-    """Returns a non-blocking socket that is connected to `endpoint`, after the TLS handshake if `tls` is given.
+def _resolve(endpoint: str, *, failed_before: int) -> tuple[str, list[tuple[int, object]]]:
+    """Returns the host of `endpoint`, and its `(address family, address)` pairs in the order in which to try them.
     `failed_before` counts the failed attempts, so that each retry begins with another of the host's addresses.
 
-    Raises: `OSError` if connecting fails or times out; `ValueError` or `OverflowError` if `endpoint` is malformed.
+    Raises: `OSError` if the name is unknown; `ValueError` or `OverflowError` if `endpoint` is malformed.
     """
     host, _, port = endpoint.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
@@ -201,7 +204,16 @@ def _connected_socket(
         )
     )
     addresses.rotate(-failed_before)
-    connected = _first_to_connect(deque((each[0], each[4]) for each in addresses), seconds_left)
+    return host, [(each[0], each[4]) for each in addresses]
+
+
+def _prepare_socket(
+    connected: socket.socket, host: str, tls: ssl.SSLContext | None, seconds_left: Callable[[], float]
+) -> socket.socket:
+    """Returns a non-blocking socket for HTTP/2, after the TLS handshake if `tls` is given.
+
+    Raises: `OSError` if that fails or times out, after closing the socket.
+    """
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if tls is not None:

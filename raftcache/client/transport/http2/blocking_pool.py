@@ -303,6 +303,11 @@ class BlockingPool:
 
     # --- Connecting ---------------------------------------------------------------------------------------------------
 
+    def has_untried_address(self) -> bool:
+        """Returns whether the last attempt to connect has failed at one of the host's addresses, and others are left."""
+        with self.lock:
+            return 0 < self._history.failures < self._history.last_error.addresses
+
     def _maybe_dial(self) -> None:
         """Starts a thread that connects, unless one is running, the pool is full, or the backoff has not ended."""
         history, now_ns = self._history, self._clock.monotonic_ns()

@@ -46,7 +46,7 @@ exception may have cut a frame short.
 
 
 class BlockingTransport:
-    """Sends the calls and streams of one `Client` in one process. It is thread-safe."""
+    """Sends the calls and streams of one `Client` or admin client in one process. It is thread-safe."""
 
     def __init__(self, options: ClientOptions) -> None:
         self._tls = options.tls
@@ -131,6 +131,10 @@ class BlockingTransport:
         stream = BlockingStream(pool, endpoint, path, cluster, authorization)
         pool.submit(stream)
         return stream
+
+    def has_untried_address(self, endpoint: str) -> bool:
+        """Returns whether a call that could not connect to `endpoint` may reach another of its addresses if repeated."""
+        return self._pool(endpoint).has_untried_address()
 
     def close(self) -> None:
         """Closes the connections to all nodes. Calls in flight and later calls fail."""

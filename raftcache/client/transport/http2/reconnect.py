@@ -32,6 +32,8 @@ class DialFailure:
     message: str
     error_class: type[RaftCacheError] = Unavailable
     timed_out: bool = False
+    addresses: int = 1
+    """How many addresses the host has, if the one that accepted the connection has failed the handshake; else 1."""
 
     def call_failure(self, endpoint: str) -> CallFailure:
         """Returns the failure of one call that has waited for the connection."""
