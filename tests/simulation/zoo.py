@@ -47,9 +47,10 @@ from raftcache.gateway.grpc.kv import ranges, scan
 from raftcache.gateway.grpc.kv.sequencer import _ConcurrentReads
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
 from raftcache.gateway.redis.commands.transactions import _RunningExec
-from raftcache.gateway.redis.dispatch import direct_reads
+from raftcache.gateway.redis.dispatch import direct_reads, ordering
 from raftcache.gateway.redis.dispatch.call_transfer import CallTransfer
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.database_kind import DatabaseKind
 from raftcache.gateway.redis.dispatch.direct_reads import DirectQueue, DirectReads, _ReadBatch
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.local_reads import LocalReads
@@ -1630,10 +1631,10 @@ def pipeline_ignores_backpressure(patch: Patches) -> None:
 
 @_bug("a pipelined PUBLISH overtakes the writes before it", "the order of a pipeline", "tests")
 def publish_overtakes_writes(patch: Patches) -> None:
-    def after_earlier(self: RedisClient, pending: Any, resume: Callable[[], None]) -> None:
-        return resume() if pending.is_publish else original(self, pending, resume)
+    def after_earlier(client: RedisClient, pending: Any, resume: Callable[[], None]) -> None:
+        return resume() if pending.is_publish else original(client, pending, resume)
 
-    original = patch.set(RedisClient, "after_earlier", after_earlier)
+    original = patch.set(ordering, "after_earlier", after_earlier)
 
 
 @_bug("the requests of two databases are merged", "the order of a pipeline", "databases")
@@ -1643,7 +1644,10 @@ def databases_share_a_queue(patch: Patches) -> None:
 
 @_bug("a connection checks the kind of its database only once", "a cache without invalidation", "tests")
 def database_kind_checked_once(patch: Patches) -> None:
-    original = patch.set(RedisClient, "_update_database_kind", lambda self: self.pinned or original(self))
+    def update(self: DatabaseKind, client: RedisClient, services: Any) -> bool:
+        return self.pinned or bool(original(self, client, services))
+
+    original = patch.set(DatabaseKind, "update", update)
 
 
 @_bug("a batch reads the keys of a commit in flight, and does not compare them", "a lost update", "hash")

@@ -13,7 +13,7 @@ The transport's callbacks only record what has happened and request a *turn*. Th
 `RedisConnection.turn` for the connections that have asked, within one time budget per event-loop iteration. Whatever
 else concerns a client, such as a finished command or a change of rights, also just requests a turn. Its stages are:
 
-1. Start the commands that have arrived, as far as memory, time and the `RedisClient` allow.
+1. Start the commands that have arrived, as far as memory, time and the limits of a pipeline allow.
 2. Collect the output: pub/sub messages, invalidations, and the replies that are ready.
 3. Request another turn if work is left. Otherwise send the commands that were held to be merged into one request.
 4. Write the output to the socket, in one call.
@@ -55,7 +55,7 @@ An example
 A client sends 1,000 short SETs to a pinned database in one write. `data_received` buffers it. The first turn starts
 `TURN_COMMANDS_MAX` of them, or fewer if the time budget runs out. More input follows, so `SlotQueues` holds them, and
 the connection requests another turn. The turn that exhausts the input releases all 1,000 as one request. When that has
-been applied, `RedisClient.complete` stores the replies and requests a turn, which writes them to the socket together.
+been applied, `ClientState.complete` stores the replies and requests a turn, which writes them to the socket together.
 """
 
 import socket
@@ -71,8 +71,11 @@ from raftcache.flow_control.shares import Share
 from raftcache.flow_control.time_budget import ANONYMOUS_BUDGET_NS, SharedBudget, TimeBudget
 from raftcache.gateway.gateway import share_of
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientListener
-from raftcache.gateway.redis.dispatch.client import PIPELINE_BYTES_MAX, RedisClient
+from raftcache.gateway.redis.dispatch import ordering
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.direct_reads import DirectQueue, DirectReads
+from raftcache.gateway.redis.dispatch.pipeline_limits import PIPELINE_BYTES_MAX, is_ready
+from raftcache.gateway.redis.dispatch.starting import start_command
 from raftcache.gateway.redis.state.client_socket import ClientSocket, ClosedSocket
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.net.addresses import format_address, host_of
@@ -302,9 +305,9 @@ class RedisConnection(ClientSocket):
 
         # 1. Start commands. Older ones that have waited for their predecessors go first.
         has_memory = self._memory.reserve_for_input()
-        client.resume_waiting()
+        ordering.resume_waiting(client, client.services)
         needs_input = has_memory and self._start_commands(now_ns)
-        client.resume_waiting()
+        ordering.resume_waiting(client, client.services)
 
         # 2. Collect the output.
         has_released = client.release_withheld()
@@ -350,7 +353,7 @@ class RedisConnection(ClientSocket):
         self.quitting = self._must_quit()
         if self._direct.take_input(parser, now_ns):
             return self._direct.needs_input
-        client.note_namespaces_epoch(self._scheduler.namespaces_epoch)
+        client.database_kind.note_namespaces_epoch(self._scheduler.namespaces_epoch)
         left_bytes_min = parser.waiting_bytes - TURN_INPUT_BYTES_MAX
         for count in range(UNAUTHENTICATED_TURN_COMMANDS_MAX if self.sign_in_deadline_ns else TURN_COMMANDS_MAX):
             if self.quitting:
@@ -380,7 +383,7 @@ class RedisConnection(ClientSocket):
         return self.client.mode == "sentinel" and self._env.gateway.authorizer.state is not TableState.CURRENT
 
     def _accepts_command(self) -> bool:
-        return self.writable and (self.client.is_ready() if self._direct.is_empty() else self._direct.has_room())
+        return self.writable and (is_ready(self.client) if self._direct.is_empty() else self._direct.has_room())
 
     def _start_command(self, arguments: list[bytes], now_ns: int) -> bool:
         """Starts one command, and returns whether that was so quick that the time budget need not be checked."""
@@ -388,7 +391,7 @@ class RedisConnection(ClientSocket):
         if self._parser.has_input():
             self.client.slot_queues.hold()
         arrived_ns = self._direct.pop_arrival_ns(now_ns)
-        return self.client.start_command(arguments, arrived_ns).is_cheap and len(arguments) <= 3
+        return start_command(self.client, arguments, arrived_ns).is_cheap and len(arguments) <= 3
 
     def _plan_next_turn(self, *, has_commands: bool, has_messages: bool) -> None:
         """Requests another turn if this one may have left commands to start, messages to release or replies to write.

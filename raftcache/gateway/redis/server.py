@@ -25,6 +25,7 @@ from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.direct_reads import DirectReads
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.pipeline_limits import check_load
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.gateway.redis.sentinel.commands import SentinelPort
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
@@ -179,7 +180,7 @@ class RedisServer:
         Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
         client = self._detached_client(login)
-        client.check_load()
+        check_load(client)
         client.namespace, client.writer = namespace, writer
         return await run_detached(client, commands)
 

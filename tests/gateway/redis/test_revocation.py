@@ -7,6 +7,7 @@ import pytest
 from raftcache.auth.authorizer import TableState
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
+from raftcache.gateway.redis.dispatch.starting import start_command
 from raftcache.gateway.redis.rpcs import LEADER_CALL
 from raftcache.statemachine.model.slots import slot_of
 from tests.framework.auth import prefix_role
@@ -111,7 +112,7 @@ def test_a_waiting_client_gets_nothing_before_the_missed_revocation(command: str
     for _ in range(5):
         servers.tick()
     wire.received.clear()
-    writer.connection.client.start_command([b"RPUSH", b"m:a", b"x"], servers.nodes[1].clock.monotonic_ns())
+    start_command(writer.connection.client, [b"RPUSH", b"m:a", b"x"], servers.nodes[1].clock.monotonic_ns())
     servers.authorizer.hold_from(1)
     for _ in range(3):
         servers.tick()

@@ -39,7 +39,7 @@ An example
 ----------
 A worker sends `BRPOP jobs 5` to a follower while the list is empty.
 
-1. `RedisClient` sees that the command declares a `Wait`. It runs the command exclusively: when the client's earlier
+1. `starting.py` sees that the command declares a `Wait`. It runs the command exclusively: when the client's earlier
    commands have finished, it calls `BlockedClients.start`, which notes the timeout and sends the first attempt.
 2. The leader finds no element and returns nil, without a log entry. `_BlockedCommand.on_reply` counts the client as
    blocked, and `sleep` adds a `KeyWaiter` to the feed. The feed sends it to the leader's `WaiterRegistry`, which looks

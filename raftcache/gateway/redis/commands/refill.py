@@ -39,6 +39,7 @@ from raftcache.errors import PreconditionFailed, QuotaExceeded, RaftCacheError, 
 from raftcache.formats.feature_level import REFILLS
 from raftcache.gateway.redis.commands.database_changes import DatabaseChange, DatabaseFlush, shard_slots_of
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
+from raftcache.gateway.redis.dispatch import ordering
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, start_fanout
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
@@ -178,7 +179,7 @@ class DatabaseRefill:
             return
         for request in (before, after):
             if request is not None and request.held_messages:
-                self._client.publish_in_order(self._pending, request.held_messages)
+                ordering.publish_in_order(self._client, self._pending, request.held_messages)
         done([*(before.replies[:-1] if before else []), OK, *(after.replies if after else [])])
 
 

@@ -25,8 +25,11 @@ from typing import Final
 from raftcache.errors import BatchTooLarge, InvalidRequest, PermissionDenied, RaftCacheError, Unavailable
 from raftcache.gateway.redis.commands.definition import gateway_command
 from raftcache.gateway.redis.commands.refill import DatabaseRefill, FlushingTransaction, check_size, why_no_refill
-from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
+from raftcache.gateway.redis.dispatch import ordering
+from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
+from raftcache.gateway.redis.dispatch.serving import serve
+from raftcache.gateway.redis.dispatch.starting import on_rejected
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.gateway.redis.state.multi_outline import Effect, effect_of
 from raftcache.redis.protocol.replies import (
@@ -116,7 +119,7 @@ class _RunningExec:
     def _proceed(self) -> Steps:
         """Starts the next local command or the next phase, or builds the reply if nothing is left."""
         if self._local_commands:
-            self._client.after_earlier(self._pending, self._serve_next)
+            ordering.after_earlier(self._client, self._pending, self._serve_next)
         elif self._has_next_phase():
             yield from self._start_phase()
         elif len(self._replies) <= AT_ONCE_MAX:
@@ -150,7 +153,7 @@ class _RunningExec:
         if self._maybe_refuse(position, database) or not self._runs_here(position):
             self._client.env.loop.call_soon(self.proceed)
         else:
-            self._client.serve(self._calls[position], partial(self._on_served, position))
+            serve(self._client, self._calls[position], partial(self._on_served, position))
 
     def _with_watches(self, calls: list[CommandCall]) -> list[CommandCall]:
         return watch_calls(list(self._watched), pinned=self._watches_pinned) + calls
@@ -515,7 +518,7 @@ def _watch(client: RedisClient, keys: list[bytes]) -> object:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     if transaction.watched and transaction.namespace != client.namespace:
         return on_rejected(client, b"WATCH", refusal(_OTHER_DATABASE))
-    calls = watch_calls(keys, pinned=client.pinned)
+    calls = watch_calls(keys, pinned=client.database_kind.pinned)
     slot = calls[0].slot_of(keys[0])
     if transaction.watched and transaction.watched_slot != slot:
         return on_rejected(client, b"WATCH", refusal(CROSSSLOT))

@@ -5,7 +5,12 @@ This package runs on the node to which the client is connected.
 
 - `detached`: runs commands that have arrived without a Redis connection.
 - `direct_reads`: answers the point reads of idle connections without slot requests, queues or the dispatcher.
-- `client`: validates and starts the commands of one client.
+- `starting`: validates and starts the commands of one client. Start here.
+- `client`: `RedisClient`, the object that commands receive.
+- `pipeline_limits`: bounds what one client may have in flight.
+- `database_kind`: tracks whether a client's databases are pinned.
+- `ordering`: holds commands and messages back until a client's earlier commands have finished.
+- `serving`: runs commands such as PING on this node.
 - `multi_shard`: runs commands that read whole shards, such as SCAN.
 - `multi_slot`: divides commands such as MGET by slot, and merges their replies.
 - `slot_queues`: keeps one request per database and slot in flight for each connection.

@@ -7,6 +7,7 @@ from typing import Final
 from raftcache.catalog.namespaces import check_name
 from raftcache.errors import CrossSlot, InvalidRequest, RaftCacheError
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.serving import serve
 from raftcache.node.admin.peer_client import wait_for_callback
 from raftcache.redis.protocol.packing import unpack
 from raftcache.redis.protocol.replies import CommandError, encode
@@ -50,7 +51,7 @@ async def run_detached(client: RedisClient, commands: list[list[bytes] | bytes])
 async def _serve(client: RedisClient, call: CommandCall) -> bytes:
     """Runs a command without keys, and returns its encoded reply. Raises: `RaftCacheError`."""
     replies: asyncio.Queue[object] = asyncio.Queue()
-    client.serve(call, replies.put_nowait)
+    serve(client, call, replies.put_nowait)
     reply = await replies.get()
     if isinstance(reply, RaftCacheError) and not isinstance(reply, InvalidRequest):
         raise reply

@@ -50,7 +50,8 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import MemoryShort, NotCached, RaftCacheError
 from raftcache.flow_control.reservations import SMALL_CALL_BYTES
 from raftcache.flow_control.time_budget import WorkBudget
-from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX, RedisClient
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.pipeline_limits import CHEAP_BYTES_MAX, is_user_busy
 from raftcache.gateway.redis.dispatch.read_indexes import ReadIndexes, WaitingRead
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY
 from raftcache.gateway.redis.state.client_state import WRITE_BYTES_MAX
@@ -63,6 +64,7 @@ from raftcache.redis.execution.reruns import RESTARTS_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX
 from raftcache.redis.protocol.parser import RespParser
 from raftcache.redis.protocol.replies import CommandError
+from raftcache.redis.runtime.command_table import CommandCall
 from raftcache.redis.runtime.limits import command_memory
 from raftcache.redis.runtime.pacing import COMMANDS_PER_CLOCK_READ
 from raftcache.shard.request import Consistency, ReadIndex
@@ -136,6 +138,32 @@ class _ReadBatch(WaitingRead):
         return by_shard
 
 
+def _may_read_directly(client: RedisClient) -> bool:
+    """Returns whether the client is idle, and uses nothing that only the ordinary path supports."""
+    if client.replies.pending or client.tracking is not None or client.transaction.open or client.subscriptions:
+        return False
+    if client.replies.silences_next() or client.services.monitors.recordings or client.mode == "sentinel":
+        return False
+    client.env.gateway.authorizer.check_hold()
+    is_admitted = client.access.is_current() and client.access.usable
+    return is_admitted and client.consistency is Consistency.LINEARIZABLE and client.connection.can_reply()
+
+
+def _admit_reads(client: RedisClient, commands: list[list[bytes]], keys: list[bytes], *, pinned: bool) -> bool:
+    """Returns whether the point reads `commands`, which read `keys`, may run on the direct path.
+
+    Raises: `CommandError`, `RaftCacheError`. The caller treats them as False, and the ordinary path reports them.
+    """
+    client.access.admit("redis.get")
+    if not client.access.may_read(keys, client.namespace):
+        return False
+    for command_filter in client.filters:
+        for arguments in commands:
+            command = client.table.find(arguments)
+            command_filter(client, CommandCall(command, arguments, command.keys(arguments), pinned))
+    return True
+
+
 class DirectQueue:
     """The reads of one connection that are on the direct path."""
 
@@ -157,7 +185,7 @@ class DirectQueue:
 
     def has_room(self) -> bool:
         """Returns whether the queue may take another batch. The limits are those for cheap commands in a pipeline."""
-        return self._client.held_bytes < CHEAP_BYTES_MAX and not self._client.is_user_busy()
+        return self._client.held_bytes < CHEAP_BYTES_MAX and not is_user_busy(self._client)
 
     # --- Taking reads -------------------------------------------------------------------------------------------------
 
@@ -170,7 +198,7 @@ class DirectQueue:
         self.needs_input = False
         if parser.has_returned_commands():
             return False
-        if not self._must_hand_back and self._client.may_read_directly():
+        if not self._must_hand_back and _may_read_directly(self._client):
             if not self.has_room():
                 return bool(self._batches)
             if self._take_batch(parser, now_ns) and not self._must_hand_back:
@@ -219,7 +247,7 @@ class DirectQueue:
             if namespace is None:
                 return False
             batch.namespace, batch.owners = namespace.number, registry.slot_owners()
-            if not client.admit_reads(batch.commands, keys, pinned=is_pinned(batch.namespace)):
+            if not _admit_reads(client, batch.commands, keys, pinned=is_pinned(batch.namespace)):
                 return False
             if not self._reads.request_read_indexes(batch, keys):
                 return False
@@ -295,7 +323,7 @@ class DirectQueue:
         try:
             while self._has_ready_batch():
                 batch = self._batches[0]
-                if self._client.may_read_directly():
+                if _may_read_directly(self._client):
                     self._serve(batch)
                 else:
                     self._hand_back_soon()

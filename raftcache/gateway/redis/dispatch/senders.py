@@ -28,6 +28,7 @@ from raftcache.errors import (
     RaftCacheError,
     RecallPending,
 )
+from raftcache.gateway.redis.dispatch import ordering
 from raftcache.gateway.redis.dispatch.slot_request import NO_REPLY_MEMORY, Sender, SenderContext, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX
 from raftcache.redis.protocol.replies import OK, CommandError, encode, keyword, refusal
@@ -289,7 +290,7 @@ class LeaderCallSender(Sender):
         context.succeed(request, result.replies)
         if result.messages:
             # Waiting for the connection's turn would reorder the messages of different clients' scripts.
-            request.client.resume_waiting(only_messages=True)
+            ordering.resume_waiting(request.client, context.services, only_messages=True)
 
     def is_session_result(self, request: SlotRequest, error: RaftCacheError) -> bool:
         # A leader call that is repeated gets these errors only as its result in the session.

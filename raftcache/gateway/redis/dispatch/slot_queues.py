@@ -8,7 +8,7 @@ Rules of this file:
   groups and then one by one, so that each gets the reply that it would have got alone.
 - A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
   so that a pipeline takes one round trip.
-- While a pinned database has requests here, no other database has any, because `RedisClient` makes their commands wait.
+- While a pinned database has requests here, no other database has any, because `starting.py` makes their commands wait.
 
 Caveat: the slots of sharded databases run concurrently, as in a Redis Cluster. Other clients may see a pipeline's writes
 to them in another order. `redis.strict_order` prevents that, at the cost of a round trip per command.

@@ -10,6 +10,7 @@ from typing import Final
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import CacheQuotaExceeded, InvalidRequest, NamespaceNotFound, QuotaExceeded, RaftCacheError
 from raftcache.flow_control.reservations import SMALL_CALL_BYTES
+from raftcache.gateway.redis.dispatch import ordering
 from raftcache.gateway.redis.state.access import Origin
 from raftcache.gateway.redis.state.client_state import ClientState, PendingReply
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -280,7 +281,7 @@ class SlotRequest:
         """
         pending = self.pending_reply()
         assert pending is not None, "only a client's own command can run a script"
-        self.client.publish_in_order(pending, messages)
+        ordering.publish_in_order(self.client, pending, messages)
 
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""

@@ -14,6 +14,7 @@ from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.redis.commands.arguments import namespace_of_database
 from raftcache.redis.protocol.replies import is_error
 from raftcache.redis.runtime.command_table import CommandCall
+from raftcache.redis.runtime.limits import command_memory
 from raftcache.shard.request import Consistency
 
 HUNG_UP_WAIT_NS: Final[int] = 4 * NS_PER_SECOND
@@ -87,6 +88,43 @@ class ReplyQueue:
         """The bytes of the replies of finished commands."""
         self.cheap_count = self.cheap_bytes = 0
         """The number and the `request_bytes` of the cheap commands in `pending`, which keeps their arguments."""
+        self.running_count = 0
+        """The number of started commands that have no reply yet."""
+        self.exclusive: PendingReply | None = None
+        """The pending reply of the command that runs exclusively, or waits to do so."""
+        self.waiting_count = 0
+        """How many `resume` callbacks and lists of `messages` wait in the pending replies."""
+        self.are_off = False
+        """Whether CLIENT REPLY OFF is in effect."""
+        self._skips_next = False
+        """Whether the last command was CLIENT REPLY SKIP, so that the next one gets no reply."""
+
+    def set_mode(self, mode: bytes) -> None:
+        """Applies CLIENT REPLY. The running command must be exclusive, and gets a reply only with `ON`."""
+        assert self.exclusive is not None
+        self.exclusive.silent = mode != b"ON"
+        if mode == b"SKIP":
+            self._skips_next = True
+        else:
+            self.are_off = mode == b"OFF"
+
+    def silences_next(self) -> bool:
+        """Returns whether the client has asked by CLIENT REPLY not to get the reply of its next command."""
+        return self.are_off or self._skips_next
+
+    def add(self, pending: PendingReply) -> None:
+        """Reserves the next position for the reply of a command that starts."""
+        pending.silent, self._skips_next = self.silences_next(), False
+        self.pending.append(pending)
+        self.running_count += 1
+
+    def finish(self, pending: PendingReply, reply: bytes) -> None:
+        """Stores the encoded `reply` of a command that was running."""
+        pending.reply = reply
+        self.finished_bytes += len(reply)
+        self.running_count -= 1
+        if pending is self.exclusive:
+            self.exclusive = None
 
     def has_ready(self) -> bool:
         """Returns whether `take` has something to return."""
@@ -159,7 +197,7 @@ class BlockingCommand:
 
 
 class ClientState:
-    """The state of one Redis connection. The subclass `RedisClient` runs commands."""
+    """The state of one Redis connection. The subclass `RedisClient` adds what lies above this package."""
 
     def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
         self.env: RedisEnv = env
@@ -247,15 +285,25 @@ class ClientState:
         """Raises `PermissionDenied` if the client has lost the right to run any of these admitted commands in `database`."""
         raise NotImplementedError
 
-    def publish_in_order(self, pending: PendingReply, messages: list[bytes]) -> None:
-        """Publishes the `messages` of an unfinished command's scripts when a PUBLISH in its place would be sent."""
-        raise NotImplementedError
+    def add_pending(self, now_ns: int, arguments: list[bytes]) -> PendingReply:
+        """Reserves the next position in the order of replies, and counts the command as in flight."""
+        request_bytes, calls = command_memory(arguments), self.connection.user.calls
+        pending = PendingReply(now_ns, request_bytes, arguments, self.namespace, self.access.permissions.user_id, calls)
+        self.replies.add(pending)
+        calls.add(1)
+        self.held_bytes += request_bytes
+        return pending
 
-    def resume_waiting(self, *, only_messages: bool = False) -> None:
-        """Publishes the scripts' messages whose turn has come, and unless `only_messages`, continues the commands whose
-        turn has come. It must be called before `take_replies`.
-        """
-        raise NotImplementedError
+    def complete(self, pending: PendingReply, reply: bytes) -> None:
+        """Stores the encoded `reply` of a finished command. It is written once all earlier commands have theirs."""
+        assert pending.reply is None, f"{pending.method} has two replies"
+        if is_error(reply):
+            self.env.gateway.report_error(self.connection.login, pending.method, pending.database, reply)
+        elif self.connection.lost:
+            reply = b""
+        self.replies.finish(pending, reply)
+        pending.calls.add(-1)
+        self.charge(len(reply) - pending.request_bytes)
 
     def push(self, data: bytes) -> None:
         """Sends encoded data that no command asked for, such as a pub/sub message. The data is queued after the replies

@@ -8,8 +8,8 @@ import pytest
 
 from raftcache.config.settings import RedisSection
 from raftcache.errors import Corruption, NotCached, Unavailable, WrongShard
-from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.dispatch.direct_reads import CALLBACK_BYTES, INPUT_BYTES_MAX
+from raftcache.gateway.redis.dispatch.pipeline_limits import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.state.client_state import HUNG_UP_WAIT_NS, WRITE_BYTES_MAX
 from raftcache.redis.execution.point_reads import STEP_BYTES_MAX
 from raftcache.redis.execution.scheduler import TURN_BYTES_MAX

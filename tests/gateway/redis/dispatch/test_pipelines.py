@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.config.settings import LimitsSection, RedisSection
 from raftcache.errors import Overloaded
-from raftcache.gateway.redis.dispatch.client import CHEAP_BYTES_MAX
+from raftcache.gateway.redis.dispatch.pipeline_limits import CHEAP_BYTES_MAX
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
 from raftcache.gateway.redis.rpcs import LEADER_CALL, PUBLISH
 from raftcache.gateway.redis.state.pubsub.subscriber_nodes import (

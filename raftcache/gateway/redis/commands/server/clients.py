@@ -266,7 +266,7 @@ def _reply(client: RedisClient, mode: bytes) -> object:
     client.transaction.refuse_if_open()
     if mode not in (b"ON", b"OFF", b"SKIP"):
         raise CommandError(SYNTAX_ERROR)
-    client.set_reply_mode(mode)
+    client.replies.set_mode(mode)
     return "OK"
 
 
