@@ -94,8 +94,9 @@ def test_an_iteration_of_the_loop_runs_one_step(rig: Rig) -> None:
 
 def test_unused_time_lapses_and_debt_stays(rig: Rig) -> None:
     """An idle time earns no burst, and steps that overrun the budget are made up for."""
+    lane = rig.runner.add_lane()
     rig.tick(10)
-    rig.start(rig.endless("a", step_ms=rig.tick_ms * LOOP_PERCENT_MAX * 2 // 100))
+    rig.start(rig.endless("a", step_ms=rig.tick_ms * LOOP_PERCENT_MAX * 2 // 100), lane)
     rig.nodes.run()
     assert 1 == len(rig.steps)
     rig.tick(10)
@@ -181,7 +182,7 @@ def test_error_ends_only_its_task(rig: Rig, error: Exception, stops: bool) -> No
     lane = rig.start(when_cached(fail))
     lane.start("next", rig.endless("next"), None)
     rig.tick()
-    assert (["next"], {"next"}, stops) == (list(lane.tasks), set(rig.steps), rig.replica.stopped)
+    assert (["next"], {"next"}, stops) == (list(lane.tasks), set(rig.steps), bool(rig.replica.stopped))
 
 
 def test_error_without_a_replica_is_not_swallowed(rig: Rig) -> None:
