@@ -3,6 +3,7 @@
 - `access_control`: what signed-in clients cost, and how fast many of them sign in.
 - `ageing`: whether memory and files stop growing under hours of churn.
 - `background_refresh`: how many waits `@cached(refresh="background")` saves, and how many runs it adds.
+- `background_work`: a client's latency while all kinds of background work run, on the nodes of `busy_node`.
 - `capacity`: the costs from which a cluster is sized.
 - `client_cache`: how fast reads from a client's own memory are, and what writers pay.
 - `cores`: the gain from several node processes on each host.
