@@ -114,4 +114,4 @@ async def test_a_nemesis_finds_a_database_that_a_node_lists_late() -> None:
 @pytest.mark.parametrize("start", [commands.CONVERSION_BEGUN, commands.RESTORE_INTERRUPTED])
 def test_the_lines_that_name_a_temporary_namespace_are_still_printed(start: str) -> None:
     """If the command words them differently, the nemeses silently stop looking into those namespaces."""
-    assert any(f'note(f"{start}{{' in path.read_text() for path in (PACKAGE / "cli" / "backup").glob("*.py"))
+    assert any(f'note(f"{start}{{' in path.read_text() for path in (PACKAGE / "backup").glob("*.py"))

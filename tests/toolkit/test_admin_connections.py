@@ -8,7 +8,6 @@ import ssl
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -23,6 +22,7 @@ from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client import Tls
 from raftcache.client.transport.http2 import connection_state, reconnect
+from raftcache.client.transport.http2.blocking_pool import BlockingPool
 from raftcache.errors import ConfigError, OutcomeUnknown, Unauthenticated
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import EndpointsFailed, ExitCode
@@ -137,13 +137,15 @@ async def test_a_change_without_a_response_is_not_repeated(on_event: On) -> None
 async def test_a_change_outwaits_a_node_that_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node misses a PING, and then responds."""
     monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.01)
+    missed = threading.Event()
+    monkeypatch.setattr(BlockingPool, "_on_silent", lambda *_: missed.set())
 
     def stall(peer: Peer, event: Any) -> None:
-        time.sleep(1.0)  # The node's event loop stands still.
+        missed.wait(20)  # The node's event loop stands still.
         responding()(peer, event)
 
     async with wire_node(stall) as node:
-        assert "done" == await send(node.endpoint)
+        assert ("done", True) == (await send(node.endpoint), missed.is_set())
 
 
 async def test_the_authority_is_the_given_one_or_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
