@@ -40,10 +40,12 @@ from raftcache.statemachine.operations import (
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
 from raftcache.statemachine.retries import digest_of_operation, is_compared, retry_refusal
 from raftcache.statemachine.stepped_commit import CommitStep, SteppedCommit
+from raftcache.statemachine.tables import leases, quotas
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable, record_keys_of
 from raftcache.statemachine.tables.meta import EntryProgress
 from raftcache.statemachine.tables.namespaces import ANY_EPOCH
 from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, shard_of_session
+from raftcache.statemachine.tables.write_readiness import request_write
 
 PUTS_AT_ONCE: Final = 64
 """Consecutive puts are applied in groups of this size, with one quota check and one `warm_cpu_cache` per group."""
@@ -132,8 +134,8 @@ class EntryApplier:
                 commit_step = None
             else:
                 results.append(self._executor.execute(command, index, position, self.namespaces_epoch))
-            if keys.pending_work is not None:
-                yield from self._finish_command(keys.pending_work)
+            if keys.has_pending_work():
+                yield from self._finish_command()
                 if type(result := results[-1]) is InternalResult:
                     result.revision = keys.revision  # Each lease that expires takes a revision.
             position += _positions_of(command)
@@ -144,11 +146,12 @@ class EntryApplier:
         yield
         self.progress = None
 
-    def _finish_command(self, rest: Iterator[None]) -> Iterator[None]:
+    def _finish_command(self) -> Iterator[None]:
         """Runs `rest`, the remaining work of a command that has ended leases: the removal of their keys."""
         keys = self._keys
         begun_bytes = keys.work_bytes
-        for _ in rest:
+        rest = keys.pending_work
+        for _ in leases.end_overwritten(keys) if rest is None else rest:
             if keys.work_bytes >= max(self.pause_at, begun_bytes + COMMAND_STEP_BYTES):
                 yield
                 begun_bytes = keys.work_bytes
@@ -215,7 +218,7 @@ class EntryApplier:
                         yield from self._wait_for_pages()
                     table.work_bytes += PROBE_WORK_BYTES
                     self.probes += 1
-                    if not table.request_write(key, removes=removes):
+                    if not request_write(table, key, removes=removes):
                         missing.append(key)
                 if missing:
                     yield from self._wait_for_pages()
@@ -351,8 +354,8 @@ class EntryApplier:
         keys = self._keys
         for record_keys in commit.steps():
             self.mid_command = commit.is_writing
-            if keys.pending_work is not None:
-                yield from self._finish_command(keys.pending_work)
+            if keys.has_pending_work():
+                yield from self._finish_command()
             if commit.is_writing and keys.work_bytes >= min(self.pause_at, self.resumable_pause_at):
                 yield from self._pause_resumably(EntryProgress(at, commit.next_step))
             elif keys.work_bytes >= self.pause_at:
@@ -394,7 +397,7 @@ class EntryApplier:
                 yield from self._load(record_keys_of(keys[lo:hi], namespace))
             if (
                 namespace_refusal is None
-                and table.has_quota_for_all(keys[lo:hi], values[lo:hi], namespace)
+                and quotas.has_quota_for_all(table, keys[lo:hi], values[lo:hi], namespace)
                 and all(owned[slot] for slot in slots[lo:hi])
             ):
                 yield from self._put_all(puts, slots, lo, hi)
@@ -403,7 +406,7 @@ class EntryApplier:
                 if at and table.work_bytes >= self.pause_at:
                     yield
                 lifetimes = {keys[at]: table.fixed_lifetime(puts.ttl_ms, namespace)}
-                over_quota = namespace_refusal or table.over_quota({keys[at]: values[at]}, lifetimes, namespace)
+                over_quota = namespace_refusal or quotas.over_quota(table, {keys[at]: values[at]}, lifetimes, namespace)
                 if over_quota is None and owned[slots[at]]:
                     yield from self._put_all(puts, slots, at, at + 1)
                 else:
@@ -430,8 +433,8 @@ class EntryApplier:
             lo += table.put(
                 puts.keys[lo:end], puts.values[lo:end], puts.ttl_ms, puts.namespace, slots[lo:end], self.pause_at
             )
-            if table.pending_work is not None:
-                yield from self._finish_command(table.pending_work)
+            if table.has_pending_work():
+                yield from self._finish_command()
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
         """Applies the puts of `run` in bulk if possible, and otherwise one at a time.
@@ -475,7 +478,7 @@ class EntryApplier:
             return False
         if self._keys.namespaces.refusal(run.namespace, self.namespaces_epoch):
             return False
-        return self._keys.has_quota_for_all(run.keys, run.values, run.namespace)
+        return quotas.has_quota_for_all(self._keys, run.keys, run.values, run.namespace)
 
 
 def _positions_of(command: Command | PutRun) -> int:

@@ -47,6 +47,8 @@ from raftcache.statemachine.operations import (
     value_bytes,
 )
 from raftcache.statemachine.scan import ASSEMBLED_BYTES_MAX, make_plain, scan, string_bytes
+from raftcache.statemachine.tables import quotas
+from raftcache.statemachine.tables.eviction import count_use
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.sessions import SessionTable
@@ -81,7 +83,7 @@ class OperationExecutor:
                 return _misrouted_failure(key, command.slot)
             names, values = [key], [operation.value]
             is_served = keys.namespaces.refusal(operation.namespace, namespaces_epoch) is None
-            if is_served and keys.has_quota_for_all(names, values, operation.namespace):
+            if is_served and quotas.has_quota_for_all(keys, names, values, operation.namespace):
                 if not keys.owned[command.slot]:
                     return self._wrong_shard(command.slot)
                 keys.put(names, values, operation.ttl_ms, operation.namespace, [command.slot], NO_PAUSE)
@@ -155,8 +157,8 @@ class OperationExecutor:
         state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
         may_overdraw = isinstance(operation, OptimisticCommit) and operation.may_overdraw()
-        if refusal := self._keys.over_quota(
-            state.writes, state.lifetimes, operation.namespace, state.collections, may_overdraw
+        if refusal := quotas.over_quota(
+            self._keys, state.writes, state.lifetimes, operation.namespace, state.collections, may_overdraw
         ):
             return refusal
         result.revision = state.revision_after
@@ -210,7 +212,7 @@ class OperationExecutor:
                 if entry.root:
                     return _not_plain_failure(entry)
             if self._keys.indexes.eviction_policies and operation.counts_as_use:
-                self._keys.count_use(entry, operation.namespace, in_log=False)
+                count_use(self._keys, entry, operation.namespace, in_log=False)
         return GetResult(self._keys.revision, entry)
 
     def _read_many(self, operation: Operation, slot: Slot, namespaces_epoch: int) -> Result:

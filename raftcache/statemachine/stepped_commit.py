@@ -25,6 +25,7 @@ from raftcache.statemachine.model.limits import CEILINGS, COMMAND_VALUE_BYTES_CE
 from raftcache.statemachine.model.results import CommitResult, Failure
 from raftcache.statemachine.operations import Delete, KeyOperation, OptimisticCommit, Put, Touch
 from raftcache.statemachine.operations.operation import LOOKUPS_AT_ONCE
+from raftcache.statemachine.tables import quotas
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable, record_keys_of
 from raftcache.statemachine.tables.namespace_table import QuotaCharge
 from raftcache.statemachine.tables.write_set import WriteSet
@@ -80,7 +81,7 @@ class SteppedCommit:
         except (InvalidRequest, Unavailable) as refusal:
             self.result = Failure(refusal.reason, refusal.message)
             return
-        if failure := table.quota_refusal(namespace, self._charge):
+        if failure := quotas.quota_refusal(table, namespace, self._charge):
             self.result = failure
             return
         self.is_writing, self.next_step = True, FIRST_STEP
@@ -141,8 +142,8 @@ class SteppedCommit:
         if self.is_writing:
             state.commit()
         elif step.namespace in self._table.namespaces.limited:
-            failure = self._table.add_charge(
-                self._charge, state.writes, state.lifetimes, step.namespace, state.collections
+            failure = quotas.add_charge(
+                self._table, self._charge, state.writes, state.lifetimes, step.namespace, state.collections
             )
             if failure is not None:
                 raise _Refused(failure)

@@ -183,7 +183,7 @@ from raftcache.statemachine.operations import (
     Transaction,
 )
 from raftcache.statemachine.split import SplitCopyBatch, open_commands
-from raftcache.statemachine.tables import leases, sessions
+from raftcache.statemachine.tables import eviction, leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.meta import EntryProgress, ShardPhase, SlotOwnership
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
@@ -974,7 +974,7 @@ def keep_alive_not_stored(patch: Patches) -> None:
 @_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round", "lock")
 def newest_claim_holds(patch: Patches) -> None:
     def queue(table: KeyTable, lock: bytes) -> list[int]:
-        return [lease for lease in reversed(table.lock_claims(lock)) if table.is_lease_alive(lease)]
+        return [lease for lease in reversed(leases.lock_claims(table, lock)) if table.is_lease_alive(lease)]
 
     patch.set(leases, "queue", queue)
 
@@ -990,11 +990,11 @@ def fence_not_raised(patch: Patches) -> None:
 @_bug("a victim is evicted though it was written after the choice", "a check by the proposer only", "evict")
 def rewritten_victim_evicted(patch: Patches) -> None:
     def evict(
-        self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
+        table: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
     ) -> None:
-        original(self, keys, namespace, self.revision, space, is_strict=is_strict)
+        original(table, keys, namespace, table.revision, space, is_strict=is_strict)
 
-    original = patch.set(KeyTable, "evict", evict)
+    original = patch.set(eviction, "evict", evict)
 
 
 @_bug("a cache evicts for as long as a node reports a shortage", "a heap that does not shrink", "short memory")
@@ -1024,13 +1024,13 @@ def sampled_victim_kept(patch: Patches) -> None:
 @_bug("each replica evicts by its own ranking", "Redis with `replica-ignore-maxmemory no`", "evict")
 def victims_chosen_at_apply(patch: Patches) -> None:
     def evict(
-        self: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
+        table: KeyTable, keys: list[bytes], namespace: int, chosen_at: int, space: tuple[int, int], *, is_strict: bool
     ) -> None:
-        ranking = self.indexes.eviction_policies.get(namespace)
+        ranking = table.indexes.eviction_policies.get(namespace)
         victims = keys if ranking is None else ranking.victims(len(keys))
-        original(self, victims, namespace, chosen_at, space, is_strict=is_strict)
+        original(table, victims, namespace, chosen_at, space, is_strict=is_strict)
 
-    original = patch.set(KeyTable, "evict", evict)
+    original = patch.set(eviction, "evict", evict)
 
 
 # --- Expiry -------------------------------------------------------------------------------------------------------------

@@ -34,8 +34,8 @@ from raftcache.statemachine.operations import (
     SessionStamp,
     Transaction,
 )
+from raftcache.statemachine.operations.internal import expiry
 from raftcache.statemachine.tables import changes, write_set
-from raftcache.statemachine.tables import keys as key_table
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from tests.framework.statemachine.shard import TERM, Shard
 
@@ -222,7 +222,7 @@ def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: py
 )
 def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """`Expire` and `Renew` stop after a fixed number of record bytes, so every replica stops at the same key."""
-    monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", 10 * len(VALUE))
+    monkeypatch.setattr(expiry, "MAINTENANCE_RECORD_BYTES_MAX", 10 * len(VALUE))
     shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
     shard.run(maintenance, at_ms=at_ms)
@@ -239,8 +239,8 @@ def test_expire_stops_where_an_old_release_did(spare_bytes: int, monkeypatch: py
     shard.run(Put(live, VALUE), *[Put(key, VALUE, ttl_ms=100) for key in expired])
     table, keys = shard.machine.table, [expired[0], b"absent", live, expired[0], *expired[1:]]
     size = sum(len(table.records.get(DEFAULT_PREFIX + key) or b"") for key in (live, *expired[:2]))
-    monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", size + spare_bytes)
-    within_limit = [key for key in table.limit_by_record_bytes(keys, 0) if key in expired]
+    monkeypatch.setattr(expiry, "MAINTENANCE_RECORD_BYTES_MAX", size + spare_bytes)
+    within_limit = [key for key in expiry.limit_by_record_bytes(table, keys, 0) if key in expired]
     shard.run(Expire(TERM, keys), at_ms=100)
     removed = [key for key in expired if table.stored(key, 0) is None]
     assert expired[: 3 if spare_bytes > 0 else 2] == within_limit == removed

@@ -14,6 +14,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.operations import Purge
+from raftcache.statemachine.tables.write_readiness import without_damaged
 
 
 class NamespaceGc(RecordGc):
@@ -46,4 +47,4 @@ class NamespaceGc(RecordGc):
         table, prefix = machine.table, data_prefix(namespace)
         keys = machine.first_keys(namespace, most + len(replica.state.known_damage.records))
         table.records.require([prefix + key for key in keys if not table.records.is_damaged(prefix + key)])
-        return table.without_damaged(namespace, keys)
+        return without_damaged(table, namespace, keys)

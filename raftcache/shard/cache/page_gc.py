@@ -20,6 +20,7 @@ from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.operations import CollectGarbage
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.pages import garbage_pages
+from raftcache.statemachine.tables.write_readiness import request_write
 
 PAGES_PER_ENTRY_MIN: Final = 256
 """The pages that one entry deletes while the backlog is small. That takes each replica about 2 ms."""
@@ -61,7 +62,7 @@ def _verify_pages(table: KeyTable, keys: list[bytes], pages_max: int) -> int:
     """
     end_bytes, is_cached = table.work_bytes + MAINTENANCE_RECORD_BYTES_MAX, True
     for count, page in enumerate(table.records.read_cached(partial(garbage_pages, table, keys, pages_max)), 1):
-        is_cached &= table.request_write(page)
+        is_cached &= request_write(table, page)
         if table.work_bytes >= end_bytes:
             pages_max = count
             break

@@ -44,6 +44,7 @@ from raftcache.statemachine.merkle.tree import LeafRange
 from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, FIRST_NAMED_NAMESPACE, namespace_of
 from raftcache.statemachine.model.limits import describe_key
+from raftcache.statemachine.tables.write_readiness import request_write
 from raftcache.storage.state.commit_repair import OnPlan
 from raftcache.storage.state.manifest import SyncFailed
 from raftcache.storage.state.record_repair import Copies, MissingRecords, RepairPlan
@@ -386,7 +387,7 @@ class RecordRepair:
                 return
             if not _may_have_replaced(machine, missing):
                 # It may have the same damage, and must know that before it proposes a write of the key.
-                machine.table.request_write(missing.likely_key)
+                request_write(machine.table, missing.likely_key)
             elif is_ahead:
                 self._checkpointer.request(replica, anew=True)  # That will show the peer whether a snapshot can help.
 

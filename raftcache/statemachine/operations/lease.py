@@ -143,14 +143,14 @@ class RevokeLease(_LeaseIdOperation):
     requester: Requester = ANONYMOUS
 
     def lookups(self, table: KeyTable) -> list[bytes]:
-        return table.lease_record_keys(self.lease)
+        return leases.lease_record_keys(table, self.lease)
 
     def execute(self, table: KeyTable) -> Result:
         """Schedules the removal of the lease and its keys as `table.pending_work`, which the state machine runs next."""
         lived = leases.find(table, self.lease, self.requester) is not None
         if lived:
             table.next_revision()
-            table.pending_work = table.end_lease(self.lease, ChangeKind.DELETED)
+            table.pending_work = leases.end_lease(table, self.lease, ChangeKind.DELETED)
         return RevokeLeaseResult(table.revision, lived)
 
 
@@ -226,7 +226,7 @@ class Lock(LeaseOperation):
         `if_free` is set and the lock is held.
         """
         lock = lock_key(self.namespace, self.name)
-        if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
+        if len(leases.lock_claims(table, lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
             return _lock_result(table, lock, 0)
         terms = LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.name, True, self.value)
         return _lock_result(table, lock, leases.grant(table, terms))

@@ -38,6 +38,7 @@ from raftcache.statemachine.operations.operation import (
     ReadOperation,
 )
 from raftcache.statemachine.tables.keys import KeyTable, record_keys_of
+from raftcache.statemachine.tables.pages import add_garbage
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -261,7 +262,7 @@ class CommitPart(Operation):
         """Stores the part. Raises: `Corruption`, `UnsupportedVersion`."""
         prefix = page_prefix(self.slot, self.commit_id)
         table.put_record(page_record_key(prefix, self.number), PAGES, self.data)
-        table.add_garbage(prefix, [(0, 1 << 32)])
+        add_garbage(table, prefix, [(0, 1 << 32)])
         return InternalResult(table.revision)
 
 

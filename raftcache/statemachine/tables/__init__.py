@@ -1,6 +1,9 @@
 """The replicated state of a shard, table by table. Operations read and change it through these classes.
 
-- `keys`: `KeyTable`, the only code that reads and writes the records of keys.
+- `keys`: `KeyTable`, which reads the records of keys, and is the only code that writes them.
+- `quotas`: what writes would add to a namespace, and whether that is allowed.
+- `eviction`: which keys a policy may choose, and the removal of the chosen ones.
+- `write_readiness`: whether a write would have to wait for the disk or for a repair.
 - `log_clock`: the shard time that the applied entries have set, by which keys expire.
 - `write_set`: buffers the writes of one command, so that a refused command changes nothing.
 - `changes`: the list of changed keys that watches and other subscribers receive.

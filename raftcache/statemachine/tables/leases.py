@@ -1,7 +1,7 @@
 """The rules of leases, locks and fences: granting and expiring a lease, who holds a lock, and which tokens pass.
 
 `model/lease_records.py` has the format of their records. `KeyTable` has what any write of a key may need: it keeps the
-key lists of leases exact, and ends a lease that a write finds expired.
+key lists of leases exact, and notes a lease that a write finds expired.
 
 A leased key is absent for everybody as soon as the lease's record is expired. The log entry that ends a lease names
 only the lease, not its keys.
@@ -33,7 +33,11 @@ from raftcache.statemachine.model.lease_records import (
     LEASE_KEYS_MAX,
     LEASES,
     LOCKS,
+    MEMBERS,
     LeasedKey,
+    decode_claims,
+    decode_members,
+    encode_claims,
     fence_key,
     key_of,
     lock_key,
@@ -41,6 +45,7 @@ from raftcache.statemachine.model.lease_records import (
     namespace_of_lock,
 )
 from raftcache.statemachine.model.limits import describe_key
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, tag_of
 from raftcache.statemachine.model.ttl import Lifetime
@@ -94,7 +99,7 @@ def grant(table: KeyTable, terms: LeaseTerms) -> int:
     restart(table, lease, terms)
     if terms.is_claim:
         lock = lock_key(terms.namespace, terms.key)
-        table.set_lock_claims(lock, [*table.lock_claims(lock), lease])
+        set_lock_claims(table, lock, [*lock_claims(table, lock), lease])
     return lease
 
 
@@ -122,9 +127,45 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
     for key in keys:
         if removed < LEASE_KEYS_MAX:
             table.next_revision()
-            for _ in table.end_lease(int.from_bytes(key[-8:]), ChangeKind.EXPIRED):
+            for _ in end_lease(table, int.from_bytes(key[-8:]), ChangeKind.EXPIRED):
                 removed += 1
                 yield
+
+
+def end_overwritten(table: KeyTable) -> Iterator[None]:
+    """Ends the expired leases whose keys the current command has overwritten, and yields after each removed key."""
+    for lease in table.expired_leases:
+        yield from end_lease(table, lease, ChangeKind.EXPIRED)
+    table.expired_leases.clear()
+
+
+def end_lease(table: KeyTable, lease: int, kind: ChangeKind) -> Iterator[None]:
+    """Removes a stored lease, its place in a lock's queue and its keys at the current revision, and yields after
+    each key.
+
+    The lease's own record is removed first, so readers see all of its keys vanish at once.
+    """
+    key = key_of(lease)
+    entry = table.stored(key, LEASES)
+    assert entry is not None, f"lease {lease} ends, and is not there"
+    members = decode_members(table.lease_members(lease))
+    # The list goes before the keys, or each key would rewrite it.
+    if members:
+        table.discard(key, MEMBERS, kind)
+    table.discard(key, LEASES, kind)
+    terms = LEASE_TERMS.decode(entry.value)
+    if terms.is_claim:
+        lock = lock_key(terms.namespace, terms.key)
+        set_lock_claims(table, lock, [claim for claim in lock_claims(table, lock) if claim != lease])
+    for namespace, member in members:
+        table.discard(member, namespace, kind)
+        yield
+
+
+def lease_record_keys(table: KeyTable, lease: int) -> list[bytes]:
+    """Returns the keys of the records of `lease`, and of the keys that are attached to it."""
+    members = [(LEASES, key_of(lease)), *decode_members(table.lease_members(lease))]
+    return [data_prefix(namespace) + stored_key(key) for namespace, key in members]
 
 
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
@@ -144,9 +185,24 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 # --- Locks and fences ------------------------------------------------------------------------------------------------
 
 
+def lock_claims(table: KeyTable, lock: bytes) -> list[int]:
+    """Returns the leases that hold or wait for the lock with this `lock_key`, oldest first. Some may have expired."""
+    entry = table.stored(lock, LOCKS)
+    return [] if entry is None else decode_claims(entry.value)
+
+
+def set_lock_claims(table: KeyTable, lock: bytes, leases: list[int]) -> None:
+    """Stores the queue of a `lock_key`, or deletes it if `leases` is empty, and notes it in `table.changed_locks`."""
+    if leases:
+        table.put_record(lock, LOCKS, encode_claims(leases))
+    else:
+        table.discard(lock, LOCKS, ChangeKind.DELETED)
+    table.changed_locks[lock] = None
+
+
 def queue(table: KeyTable, lock: bytes) -> list[int]:
     """Returns the lease ids of a lock's holder and waiters, or [] if the lock is free. `lock` is its `lock_key`."""
-    found = table.lock_claims(lock)
+    found = lock_claims(table, lock)
     for position, lease in enumerate(found):
         if table.is_lease_alive(lease):
             return found[position:]

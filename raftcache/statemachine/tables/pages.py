@@ -18,11 +18,11 @@ from raftcache.statemachine.model.collection_records import (
     page_record_key,
     parse_page_key,
 )
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, HASH_BYTES, data_prefix, value_offset
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.records import require_cached
 from raftcache.statemachine.tables.changes import ChangeKind
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
 DELETED_AT_ONCE_MAX: Final = 256
 """The most freed pages that one write deletes at once, in about a millisecond. The rest are marked as garbage."""
@@ -64,7 +64,7 @@ class PageDeleter:
             else:
                 ranges.append((number, number + 1))
         for at in range(0, len(ranges), GARBAGE_RANGES_MAX):
-            self._table.add_garbage(prefix, ranges[at : at + GARBAGE_RANGES_MAX])
+            add_garbage(self._table, prefix, ranges[at : at + GARBAGE_RANGES_MAX])
 
     def collect(self, garbage_key: bytes) -> None:
         """Deletes the pages that a garbage record lists, up to the limit, and then shortens or removes the record. It
@@ -100,7 +100,17 @@ class PageDeleter:
     def _delete(self, key: bytes) -> None:
         """Deletes the page under `key` if it is stored, and counts it against the command's limits."""
         self._pages_left -= 1
-        self._bytes_left -= self._table.discard_page(key)
+        table, record_key = self._table, data_prefix(PAGES) + key
+        page = table.verified_record(record_key)
+        table.work_bytes += RECORD_WORK_BYTES + len(page or b"")
+        if page is not None:
+            table.remove(ChangeKind.DELETED, PAGES, key, record_key, page)
+            self._bytes_left -= len(page) - value_offset(page) - HASH_BYTES
+
+
+def add_garbage(table: KeyTable, prefix: bytes, ranges: list[PageRange]) -> None:
+    """Marks pages of the collection with this `page_prefix` as garbage. `ranges` must not be empty."""
+    table.put_record(page_record_key(prefix, ranges[0][0]), GARBAGE, encode_ranges(ranges))
 
 
 def _pages_in(table: KeyTable, prefix: bytes, lo: int, hi: int, most: int) -> list[bytes]:

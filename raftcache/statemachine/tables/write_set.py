@@ -21,6 +21,7 @@ from raftcache.statemachine.model.splices import apply_splices
 from raftcache.statemachine.model.ttl import EXPIRY_MS_MAX, FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.eviction import count_use
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX, PageDeleter
 
@@ -207,7 +208,7 @@ class WriteSet:
         if self._keys.indexes.eviction_policies:
             for key, entry in self._stored.items():
                 if entry is not None and key not in lifetimes:
-                    self._keys.count_use(entry, self._namespace, in_log=True)
+                    count_use(self._keys, entry, self._namespace, in_log=True)
         if writes:
             each = [lifetimes[key] for key in writes]
             self._keys.write(

@@ -4,6 +4,7 @@ from raftcache.shard.cache.eviction.sampling import VictimSampler
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy
 from raftcache.statemachine.indexes.use_sketch import BYTES_PER_KEY, CHUNK_BYTES
 from raftcache.statemachine.model.slots import slots_in
+from raftcache.statemachine.tables import eviction
 from raftcache.statemachine.tables.keys import NO_PAUSE
 from raftcache.statemachine.tables.namespaces import NO_SPACE_LIMIT
 from tests.framework.eviction.cache import CACHE, limits
@@ -38,7 +39,7 @@ class SampledShard:
         """Reads a key, and returns whether that was a hit."""
         entry = self.table.get(key, CACHE)
         if entry is not None:
-            self.table.count_use(entry, CACHE, in_log=True)
+            eviction.count_use(self.table, entry, CACHE, in_log=True)
         return entry is not None
 
     def victims(self, count: int) -> list[bytes]:
@@ -56,5 +57,5 @@ class SampledShard:
                 continue
             self.put([key])
             if table.usage[CACHE].keys > self._capacity:
-                table.evict(self.victims(1), CACHE, table.revision, NO_SPACE_LIMIT, is_strict=True)
+                eviction.evict(table, self.victims(1), CACHE, table.revision, NO_SPACE_LIMIT, is_strict=True)
         return hits

@@ -8,6 +8,7 @@ from raftcache.formats.feature_level import NEWEST, OVERDRAFTS, STRICT_EVICTIONS
 from raftcache.statemachine.indexes.expiry_queues import NEVER, PROTECTED, VOLATILE
 from raftcache.statemachine.model.layout import data_prefix, expiry_of
 from raftcache.statemachine.operations import Evict, StrictEvict
+from raftcache.statemachine.tables import eviction
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespace_table import OVERDRAFT_BYTES_MIN
 from tests.framework.gateway.redis_servers import RedisServers, Wire, script
@@ -118,7 +119,10 @@ def test_a_hash_in_the_expiry_index_of_release_0_6_is_no_victim() -> None:
     index.move(namespace, VOLATILE, b"h", old_ms=0, new_ms=expiry_of(record))
     index.check(namespace, record)
     assert (True, ([], True)) == (index.is_complete(namespace), index.soonest(namespace, VOLATILE, NEVER, 9))
-    assert (0, [b"h"]) == (table.evictable_keys_max(namespace), index.expired(namespace, expiry_of(record), 9))
+    assert (0, [b"h"]) == (
+        eviction.evictable_keys_max(table, namespace),
+        index.expired(namespace, expiry_of(record), 9),
+    )
 
 
 @pytest.mark.parametrize(("kind", "is_kept"), [(Evict, False), (StrictEvict, True)])
@@ -136,6 +140,6 @@ def test_a_leader_evicts_strictly_once_the_feature_level_allows_it(level: int) -
     servers = RedisServers(1, feature_level=level)
     wire = servers.connect(servers.nodes[1])
     wire.call(f"SET k {LONG} EX 500")
-    with patch.object(KeyTable, "evict", autospec=True, side_effect=KeyTable.evict) as evict:
+    with patch.object(eviction, "evict", side_effect=eviction.evict) as evict:
         limit(servers, wire, "maxmemory 100b maxmemory-policy volatile-lru")
     assert {level == STRICT_EVICTIONS} == {call.kwargs["is_strict"] for call in evict.call_args_list}

@@ -34,7 +34,8 @@ from raftcache.statemachine.indexes.expiry_queues import NEVER, VOLATILE
 from raftcache.statemachine.merkle.tree import LEAF_RECORDS_MAX
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.records import require_cached
-from raftcache.statemachine.tables.keys import KeyTable, is_tracked_by
+from raftcache.statemachine.tables.eviction import evictable_keys_max, is_tracked_by, policy_for_victims
+from raftcache.statemachine.tables.keys import KeyTable
 
 WINDOWS: Final = 12
 """The number of windows in a sample."""
@@ -96,7 +97,7 @@ class VictimSampler:
         they are evicted, so it is sampled only when no victim is left.
         """
         count = len(self.policy.sampled_victims)
-        return count < self.table.evictable_keys_max(self.namespace) and not (count and self._is_sparse())
+        return count < evictable_keys_max(self.table, self.namespace) and not (count and self._is_sparse())
 
     def step(self) -> None:
         """Takes the next step of a sample. Raises: `NotCached`, `Corruption`, `StateLost`."""
@@ -126,7 +127,7 @@ class VictimSampler:
         used, evictable = self.table.namespaces.usage(self.namespace), self.table.namespaces.evictable(self.namespace)
         return self.policy.is_volatile and (
             self._windows_failed
-            or SPARSE_RATIO * self.table.evictable_keys_max(self.namespace) < used.keys
+            or SPARSE_RATIO * evictable_keys_max(self.table, self.namespace) < used.keys
             or SPARSE_RATIO * evictable.record_bytes < used.record_bytes - used.paged_bytes()
         )
 
@@ -285,7 +286,7 @@ class BackgroundSampling:
             replica.is_leader
             and self._registry.is_running(replica)
             and replica.machine is not None
-            and replica.machine.table.policy_for_victims(sampler.namespace) is sampler.policy
+            and policy_for_victims(replica.machine.table, sampler.namespace) is sampler.policy
             and not sampler.policy.has_complete_order
         )
 

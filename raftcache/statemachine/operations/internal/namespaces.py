@@ -5,13 +5,15 @@ from dataclasses import dataclass
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import InvalidRequest
 from raftcache.formats.struct_format import U32
-from raftcache.model.ids import Slot, Term
-from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.model.ids import Revision, Slot, Term
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, data_prefix
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.system import SystemOperation
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, check_internal
-from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 from raftcache.statemachine.tables.namespace_table import NamespaceTable
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, QuotaAllocation
 
@@ -52,4 +54,20 @@ class Purge(MaintenanceOperation):
 
     def execute(self, table: KeyTable) -> None:
         if table.namespaces.is_dropped(self.namespace):
-            table.purge(self.keys, self.namespace)
+            _purge(table, self.keys, self.namespace)
+
+
+def _purge(table: KeyTable, keys: list[bytes], namespace: int) -> None:
+    """Removes those of the stored `keys` that have a record, at one new revision, and reads each record only once.
+    It stops when the records add up to `MAINTENANCE_RECORD_BYTES_MAX` or more.
+    """
+    prefix, size, revision = data_prefix(namespace), 0, Revision(table.revision + 1)
+    for key in keys:
+        if size >= MAINTENANCE_RECORD_BYTES_MAX:
+            break
+        record_key = prefix + key
+        old = table.verified_record(record_key)
+        table.work_bytes += RECORD_WORK_BYTES
+        if old is not None:
+            table.revision, size = revision, size + len(old)
+            table.remove(ChangeKind.DELETED, namespace, key, record_key, old)

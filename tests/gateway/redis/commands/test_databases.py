@@ -18,6 +18,7 @@ from raftcache.shard.rpc.messages import FORWARD, NAMESPACE_USAGE, ChangeAuthor
 from raftcache.shard.watch.watcher import WatchFilter
 from raftcache.statemachine.model.ttl import FOREVER
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.quotas import over_quota
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SlowScripts, Wire, script
 from tests.framework.nodes.cluster import administer
 
@@ -437,5 +438,5 @@ def test_the_write_limit_covers_a_hash_whose_fields_all_expire() -> None:
     (number,) = table.namespaces.evicting
     table.namespaces.set_write_limits({number: 1})
     roots = [table.get(key, number).root for key in (b"kept", b"expiring")]
-    refusals = [table.over_quota({b"copy": root}, {b"copy": FOREVER}, number, {b"copy"}) for root in roots]
+    refusals = [over_quota(table, {b"copy": root}, {b"copy": FOREVER}, number, {b"copy"}) for root in roots]
     assert [False, True] == [each is not None for each in refusals]

@@ -139,7 +139,7 @@ def test_a_key_that_expires_after_its_page_is_not_listed(
     servers = RedisServers(1, kind="pinned")
     wire, writer = servers.connect(servers.nodes[1]), filled(servers.connect(servers.nodes[1]))
     writer.pipeline("SET a:job v PX 200", "SET b:job v PX 200", "SET z:job v PX 300")
-    monkeypatch.setattr("raftcache.statemachine.tables.keys.KeyTable.expire", lambda *_: None)
+    monkeypatch.setattr("raftcache.statemachine.operations.internal.expiry.remove_expired", lambda *_: None)
 
     def between(at: int) -> None:
         if not at:
@@ -193,6 +193,6 @@ def test_the_removal_of_an_expired_key_lowers_a_count_only_if_its_page_had_it(mo
     root, wire = filled(servers.signed_in("root")), servers.signed_in("ada", prefix_role(b"m:"))
     root.pipeline("SET m:00 v PX 100", "SET m:01 v PX 1000")
     with monkeypatch.context() as patch:
-        patch.setattr("raftcache.statemachine.tables.keys.KeyTable.expire", lambda *_: None)
+        patch.setattr("raftcache.statemachine.operations.internal.expiry.remove_expired", lambda *_: None)
         pass_ticks(servers, 3)
         assert len(FILLERS) == interleaved(wire, "DBSIZE", lambda at: at or patch.undo() or pass_ticks(servers, 30))
