@@ -115,7 +115,7 @@ def is_writable(nodes: InProcessCluster) -> bool:
 
 def has_half_a_commit(node: InProcessNode) -> bool:
     """Returns whether the node's checkpoint includes some of the deletes of `SCATTERED`, but not all."""
-    return len(SCATTERED) + 100 < node.replica().state._files.manifest.checkpoint.record_count < len(KEYS) - 100
+    return len(SCATTERED) + 100 < node.replica().state.files.manifest.checkpoint.record_count < len(KEYS) - 100
 
 
 @pytest.mark.parametrize("kind", ["one commit", pytest.param("many commands", marks=pytest.mark.slow)])
@@ -150,7 +150,7 @@ def test_a_verification_ends_before_its_retained_pages_fill_the_disk() -> None:
     node, state, outcomes = nodes[1], nodes[1].replica().state, []
     machine_of(node).flush()
     with patch.object(state._tasks, "_background", DeferredBackground(node.scheduler.call_soon, lambda *_: None)):
-        state.begin_live_verification(outcomes.append)
+        state.verification.begin_live(outcomes.append)
     assert delete_at_once(nodes).result.succeeded
     assert node.disk.free_bytes("") > RESERVE // 4
     assert [Unavailable] == [type(each) for each in outcomes]
@@ -346,7 +346,7 @@ def test_a_shard_cannot_use_the_free_pages_of_another(full: int, monkeypatch: py
     nodes = InProcessCluster(2, shards=2)
     leader, node = nodes.make_leader(nodes[1]), nodes[full]
     reserve = node.settings.storage.disk_free_bytes_min
-    monkeypatch.setattr(node.replica(ShardId(2)).state, "reusable_bytes", lambda **_: reserve)
+    monkeypatch.setattr(node.replica(ShardId(2)).state.pages, "reusable_bytes", lambda **_: reserve)
     node.disk_free = reserve // 3
     nodes.tick(20)
     results = [nodes.put(leader, key).result for key in (b"b", b"a")]  # These are keys of shards 1 and 2.
@@ -363,7 +363,7 @@ def test_pages_that_only_the_checkpoint_retains_count_as_room() -> None:
     node.engine.storage.flusher.flush(node.replica(), lambda: None)
     nodes.run()
     guard.check_disk()
-    assert max(0, room - guard.room_bytes(SHARD)) < node.replica().state.retained_bytes() // 2
+    assert max(0, room - guard.room_bytes(SHARD)) < node.replica().state.pages.retained_bytes() // 2
 
 
 def test_a_delete_of_some_thousand_keys_needs_no_room() -> None:
