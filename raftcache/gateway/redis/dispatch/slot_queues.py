@@ -41,9 +41,7 @@ class _PipelineRequest(MergedRequest):
         self.is_bulk = len(parts) > IN_FLIGHT_MAX
 
     def on_messages(self, messages: list[bytes], positions: list[int] | None) -> None:
-        """Passes each part its messages. Without `positions` the first part gets all. `RedisClient` then lets no PUBLISH
-        come between the parts, but a script in another slot may.
-        """
+        """Passes each part its messages. Without `positions` the first part gets all."""
         start = commands = 0
         for part in self._parts:
             commands += len(part.commands)
