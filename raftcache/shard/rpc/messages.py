@@ -276,6 +276,8 @@ class SpaceReport(Struct):
     """What the records of all namespaces take on its disk."""
     bytes_max: dict[tuple[ShardId, int], U64] = {}
     """The limits by shard and namespace number. Those that are far off are left out."""
+    keys_max: dict[tuple[ShardId, int], U64] = {}
+    """Unused. It keeps the message as release 0.6 writes it."""
     reached: dict[int, list[str]] = {}
     """The resources whose limit a namespace has reached, by its number."""
     protected: dict[tuple[ShardId, int], tuple[U64, U64]] = {}
