@@ -997,7 +997,7 @@ def rewritten_victim_evicted(patch: Patches) -> None:
     original = patch.set(eviction, "evict", evict)
 
 
-@_bug("a cache evicts for as long as a node reports a shortage", "a heap that does not shrink", "short memory")
+@_bug("a cache evicts for as long as a node reports a shortage", "a file that does not shrink", "large values")
 def eviction_until_space_is_free(patch: Patches) -> None:
     def limits_of(self: SpaceLimiter, shard: ShardId, namespace: int, protected: tuple[int, int]) -> tuple[int, int]:
         return (0, 0) if self.causes(namespace) else original(self, shard, namespace, protected)

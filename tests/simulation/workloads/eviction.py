@@ -92,7 +92,7 @@ class EvictionWorkload(Feature):
                 self._number = outcome.namespaces.named(NAME).number
 
         if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
-            self.random.choice(engines).replicated_metadata.update(changed, done)
+            self.random.choice(engines).topology.replicated_metadata.update(changed, done)
         self.later(4_000 if self._number else 500, self._configure)
 
     def _use(self) -> None:

@@ -80,7 +80,7 @@ class QuotaWorkload(Feature):
                 self._stories.setdefault(outcome.namespaces.named(NAME).number, NamespaceHistory())
 
         if engines := [node.engine for node in self.world.reachable() if node.engine is not None]:
-            self.random.choice(engines).replicated_metadata.update(changed, done)
+            self.random.choice(engines).topology.replicated_metadata.update(changed, done)
         self.later(8_000 if self._stories else 500, self._replace)
 
     def _burst(self) -> None:
