@@ -5,7 +5,7 @@ A *task* is a generator. It does one step of a millisecond or two, and then yiel
     def _repack(self, replica: Replica) -> Steps[None]:
         while not finished:
             yield from when_cached(partial(rewrite_some, replica))
-            yield Pause.TURN
+            yield WaitFor.TURN
 
 Each kind of work has a *lane*. The lanes take turns, and so do the tasks of a lane. A task that waits holds up its
 lane, so that a thousand replicas do not request their pages, or ask another node, all at once.
@@ -47,8 +47,8 @@ a tick also in the simulator, whose clock stands still during a step.
 _T = TypeVar("_T")
 
 
-class Pause(Enum):
-    """What a task commonly waits for."""
+class WaitFor(Enum):
+    """The things for which a task commonly waits."""
 
     TURN = auto()
     """Only its next turn."""
@@ -58,8 +58,8 @@ class Pause(Enum):
     """The next tick."""
 
 
-Wait = Pause | Callable[[Callable[[], None]], None]
-"""A `Pause`, or a function that starts something and later calls its argument on the event loop."""
+Wait = WaitFor | Callable[[Callable[[], None]], None]
+"""A `WaitFor`, or a function that starts something and later calls its argument on the event loop."""
 Steps = Generator[Wait, None, _T]
 """A task, or a part of one that returns a value."""
 
@@ -76,7 +76,7 @@ def when_cached(step: Callable[[], _T]) -> Steps[_T]:
             raise
         except NotCached:
             pass
-        yield Pause.PAGES
+        yield WaitFor.PAGES
 
 
 def outcome_of(begin: Callable[[Callable[[_T], None]], None]) -> Steps[_T]:
@@ -92,7 +92,7 @@ def outcome_of(begin: Callable[[Callable[[_T], None]], None]) -> Steps[_T]:
 
 
 @dataclass(slots=True)
-class _BackgroundTask:
+class _SteppedTask:
     """A task, with what it works on."""
 
     steps: Steps[None]
@@ -100,12 +100,16 @@ class _BackgroundTask:
     machine: StateMachine | None
     is_wanted: Callable[[], bool]
 
+    def advance(self) -> Wait | None:
+        """Takes a step, and returns what the task then waits for, or None if it has ended."""
+        return next(self.steps, None) if self.is_wanted() else None
+
 
 class BackgroundLane:
-    """The tasks of one kind of work. `BackgroundRunner.add_lane` creates it."""
+    """The tasks of one kind of work. `StepRunner.add_lane` creates it."""
 
     def __init__(self, percent_max: int, wake: Callable[["BackgroundLane"], None]) -> None:
-        self.tasks: dict[Hashable, _BackgroundTask] = {}
+        self.tasks: dict[Hashable, _SteppedTask] = {}
         """The unfinished tasks by their keys, in the order of their next steps."""
         self.percent_max = percent_max
         self.credit_ns = 0
@@ -120,13 +124,13 @@ class BackgroundLane:
         An exception of a task without a `replica` ends the process.
         """
         if key not in self.tasks:
-            self.tasks[key] = _BackgroundTask(steps, replica, replica.machine if replica else None, is_wanted)
+            self.tasks[key] = _SteppedTask(steps, replica, replica.machine if replica else None, is_wanted)
         if not self.is_active:
             self.is_active = True
             self._wake(self)
 
 
-class BackgroundRunner:
+class StepRunner:
     """Takes the steps of all background tasks of a node."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
@@ -175,20 +179,20 @@ class BackgroundRunner:
         if self._is_closed:
             return
         lane, clock = self._ready.popleft(), self._env.clock
-        wait: Wait = Pause.TICK
+        wait: Wait = WaitFor.TICK
         if lane.credit_ns > 0:
             began_ns = clock.monotonic_ns()
             wait = self._step(lane)
             # A longer step was held up, as by a pause of the process, and its debt would stop the work for long.
             spent_ns = min(clock.monotonic_ns() - began_ns, self._env.settings.raft.tick_ns)
-            spent_ns = max(spent_ns, STEP_NS_MIN) if isinstance(wait, Pause) else spent_ns
+            spent_ns = max(spent_ns, STEP_NS_MIN) if isinstance(wait, WaitFor) else spent_ns
             self._credit_ns -= spent_ns
             lane.credit_ns -= spent_ns
-        if wait is Pause.TURN:
+        if wait is WaitFor.TURN:
             self._wake(lane)
-        elif wait is Pause.TICK:
+        elif wait is WaitFor.TICK:
             self._until_tick.append(lane)
-        elif wait is Pause.PAGES:
+        elif wait is WaitFor.PAGES:
             self._env.prefetcher.wait_in_background(partial(self._wake, lane))
         else:
             wait(partial(self._wake, lane))
@@ -198,20 +202,21 @@ class BackgroundRunner:
     def _step(self, lane: BackgroundLane) -> Wait:
         """Advances the first task of `lane`, moves it to the end or removes it, and returns what the lane waits for."""
         key, task = next(iter(lane.tasks.items()))
-        replica = task.replica
-        is_current = replica is None or (self._registry.is_running(replica) and replica.machine is task.machine)
-        try:
-            wait = next(task.steps, None) if is_current and task.is_wanted() else None
-        except RecordLost:
-            del lane.tasks[key]
-            return Pause.PAGES  # The error has made the prefetcher delay the next wait, which must not be a client's.
-        except Exception as error:
-            if replica is None:
-                raise
-            wait = None
-            self._lifecycle.on_error(replica, error)
+        wait: Wait | None = None
+        if (replica := task.replica) is None:
+            wait = task.advance()
+        elif self._registry.is_running(replica) and replica.machine is task.machine:
+            try:
+                wait = task.advance()
+            except RecordLost:
+                del lane.tasks[key]
+                return (
+                    WaitFor.PAGES
+                )  # The error makes the prefetcher delay the next wait, which must not be a client's.
+            except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+                self._lifecycle.on_error(replica, error)
         del lane.tasks[key]
         if wait is None:
-            return Pause.TURN
+            return WaitFor.TURN
         lane.tasks[key] = task
         return wait

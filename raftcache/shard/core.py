@@ -4,7 +4,7 @@ from collections.abc import Callable
 from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
-from raftcache.shard.background import BackgroundRunner
+from raftcache.shard.background import StepRunner
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -48,7 +48,7 @@ class NodeCore:
         self.lifecycle = ReplicaLifecycle(env, registry, ready_queue, log, pending)
         self.leader_transfers = LeaderTransfers(env, registry, ready_queue, log, self.space_guard)
         self.watches = WatchHub(env, registry, ready_queue, self.router.submit)
-        self.background = BackgroundRunner(env, registry, self.lifecycle)
+        self.background = StepRunner(env, registry, self.lifecycle)
 
     def start(self) -> None:
         """Begins to serve the RPCs and to run the timers."""

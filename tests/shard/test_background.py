@@ -13,9 +13,9 @@ from raftcache.shard.background import (
     LOOP_PERCENT_MAX,
     STEP_NS_MIN,
     BackgroundLane,
-    BackgroundRunner,
-    Pause,
+    StepRunner,
     Steps,
+    WaitFor,
     outcome_of,
     when_cached,
 )
@@ -32,7 +32,7 @@ class Rig:
         self.nodes.tick(3)
         core = self.node.engine.core
         self.env, self.replica = core.env, self.node.replica()
-        self.runner = BackgroundRunner(core.env, core.registry, core.lifecycle)
+        self.runner = StepRunner(core.env, core.registry, core.lifecycle)
         self.tick_ms = core.env.settings.raft.tick_ns // NS_PER_MS
         self.steps: list[str] = []
 
@@ -40,7 +40,7 @@ class Rig:
         while True:
             self.steps.append(name)
             self.node.clock.advance_ns(step_ms * NS_PER_MS)
-            yield Pause.TURN
+            yield WaitFor.TURN
 
     def start(self, steps: Steps[None], lane: BackgroundLane | None = None) -> BackgroundLane:
         lane = lane or self.runner.add_lane()
@@ -137,7 +137,7 @@ def test_waiting_task_holds_up_only_its_lane(rig: Rig) -> None:
 
 def test_task_can_wait_for_the_next_tick(rig: Rig) -> None:
     """It then takes one step in each."""
-    rig.start(rig.steps.append("a") or Pause.TICK for _ in count())
+    rig.start(rig.steps.append("a") or WaitFor.TICK for _ in count())
     rig.tick(3)
     assert ["a"] * 3 == rig.steps
 
