@@ -23,7 +23,7 @@ from typing import Any
 import uvloop
 
 from faults.checkers import Verdict, combine
-from faults.checkers.admin.access import check_access
+from faults.checkers.access import check_access
 from faults.clients import Client, Gateway, Recorder
 from faults.context import NemesisContext
 from faults.history import Json, Op, write_history

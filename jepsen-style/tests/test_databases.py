@@ -8,10 +8,10 @@ import lmdb
 import pytest
 
 from faults.checkers import combine, judge
-from faults.checkers.admin.access import REVOCATION_NS, check_access
+from faults.checkers.access import REVOCATION_NS, check_access
 from faults.history import Json, Op, Status
-from faults.nemeses.databases import commands
-from faults.nemeses.databases.lost_write import wrong_number
+from faults.nemeses import database_commands
+from faults.nemeses.lost_write import wrong_number
 from faults.system.cluster import Cluster
 from faults.system.damage import put_back, records
 from raftcache.admin.v1 import admin_pb2
@@ -111,7 +111,7 @@ async def test_a_nemesis_finds_a_database_that_a_node_lists_late() -> None:
     assert (shard, "n1", []) == await Cluster.shard_of(cluster, 3)
 
 
-@pytest.mark.parametrize("start", [commands.CONVERSION_BEGUN, commands.RESTORE_INTERRUPTED])
+@pytest.mark.parametrize("start", [database_commands.CONVERSION_BEGUN, database_commands.RESTORE_INTERRUPTED])
 def test_the_lines_that_name_a_temporary_namespace_are_still_printed(start: str) -> None:
     """If the command words them differently, the nemeses silently stop looking into those namespaces."""
     assert any(f'note(f"{start}{{' in path.read_text() for path in (PACKAGE / "backup").glob("*.py"))

@@ -14,7 +14,7 @@ from raftcache.client.model.expiry import Duration
 from raftcache.client.model.options import DEFAULT_LEASE_TTL, DEFAULT_WINDOW, ConfiguredClient, Consistency
 from raftcache.client.model.results import CacheStats, Entry, EventKind
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.client.transport.blocking_transport import BlockingTransport
 
 if TYPE_CHECKING:
     # Imported on first use, so that a short command does not pay for them.

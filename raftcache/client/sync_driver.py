@@ -18,7 +18,7 @@ from raftcache.client.flows.unary import close_sessions, run_operation
 from raftcache.client.model.ops import Operation, Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.refresh_workers import RefreshThreads
-from raftcache.client.transport.http2.blocking_transport import BlockingStream, BlockingTransport
+from raftcache.client.transport.blocking_transport import BlockingStream, BlockingTransport
 from raftcache.clock import SystemClock
 from raftcache.errors import RaftCacheError
 

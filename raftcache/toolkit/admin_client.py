@@ -92,7 +92,7 @@ class AdminClient:
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
         # Imported late, so that the commands of a module that make no admin call do not pay for HTTP/2.
-        from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+        from raftcache.client.transport.blocking_transport import BlockingTransport
 
         require_cluster(target)
         self._target = target

@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.client.model.credentials import credentials_from_environment
 from raftcache.client.model.options import Tls
-from raftcache.client.transport.http2.tls import client_context
+from raftcache.client.transport.tls import client_context
 from raftcache.config.load import load
 from raftcache.errors import ConfigError
 from raftcache.migration.line_import import _parse_lines

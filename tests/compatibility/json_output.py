@@ -157,7 +157,7 @@ def describe(scratch: Path) -> Baseline:
         for name, text in _FILES.items():
             Path(name).touch(0o600)
             Path(name).write_text(text)
-        Path("old-backup").symlink_to(TOP / "tests/integration/operations/backup-0.3.0")
+        Path("old-backup").symlink_to(TOP / "tests/integration/backup-0.3.0")
         found["serve"] = shape_of(json.loads(first.ready_file.read_text()))
         values = {"first": first.peer_address, "second": second.peer_address}
         environment = {

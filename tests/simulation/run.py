@@ -18,11 +18,11 @@ from tests.simulation.faults.inject import inject
 from tests.simulation.faults.plan import Plan
 from tests.simulation.workloads.client_cache.readers import READER
 from tests.simulation.workloads.clients import Client, StaleReader
-from tests.simulation.workloads.exactly_once.counters import Counter
-from tests.simulation.workloads.exactly_once.pipelines import Pipeline
+from tests.simulation.workloads.counters import Counter
 from tests.simulation.workloads.features import features_of
 from tests.simulation.workloads.jobs import unhealed
 from tests.simulation.workloads.operator import Operator
+from tests.simulation.workloads.pipelines import Pipeline
 from tests.simulation.world.timeline import Timeline
 from tests.simulation.world.world import Problem, World
 

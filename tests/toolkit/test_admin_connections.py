@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client import Tls
-from raftcache.client.transport.http2 import connection_state, reconnect
-from raftcache.client.transport.http2.blocking_pool import BlockingPool
+from raftcache.client.transport import connection_state, reconnect
+from raftcache.client.transport.blocking_pool import BlockingPool
 from raftcache.errors import ConfigError, OutcomeUnknown, Unauthenticated
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import EndpointsFailed, ExitCode

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.client.transport.http2 import reconnect
+from raftcache.client.transport import reconnect
 from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
 from raftcache.toolkit import admin_client as admin_module
 from raftcache.toolkit.exits import ExitCode

@@ -9,7 +9,8 @@
 - `counter`: each increment counts exactly once.
 - `sets`: added elements stay.
 - `collections`: Redis queues and consumer groups lose nothing, and Redis hashes are linearizable.
-- `admin`: flushes, drops, conversions, backups and access control do what they promise.
+- `databases`: a flush or drop deletes every key, a conversion changes none, and a backup has them all.
+- `access`: users get what their roles allow, and nothing else.
 - `bank`: transfers keep the total.
 - `sessions`: a retried write takes effect once.
 - `stale`: stale reads return past states and never go back.

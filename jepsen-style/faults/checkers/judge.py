@@ -3,8 +3,7 @@
 from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
-from faults.checkers.admin.access import check_access
-from faults.checkers.admin.databases import COMMANDS, check_database
+from faults.checkers.access import check_access
 from faults.checkers.bank import check_bank
 from faults.checkers.client_cache import check_cache_use
 from faults.checkers.collections.consumer_groups import check_consumer_groups
@@ -12,6 +11,7 @@ from faults.checkers.collections.hashes import check_hashes
 from faults.checkers.collections.queues import check_queues
 from faults.checkers.collections.replies import check_replies
 from faults.checkers.counter import check_counter
+from faults.checkers.databases import COMMANDS, check_database
 from faults.checkers.eviction import check_eviction
 from faults.checkers.expiry import check_expiry
 from faults.checkers.form import check_form

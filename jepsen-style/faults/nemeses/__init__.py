@@ -14,14 +14,19 @@
 - `splits`: shards that are split, also amid crashes, partitions and cancels.
 - `operations`: crashes and partitions during healing, decommissioning and upgrades.
 - `minority`: a kill, pause, partition or broken link that lasts as long as another nemesis needs it.
-- `databases`: flushes, drops, conversions, backups, revocations, lost disk writes, and followers that cannot catch up.
+- `database_commands`: an administrator's commands on the database of the workload `database`, recorded in the history.
+- `database_changes`: flushes, drops, conversions, backups and revocations amid faults.
+- `lost_write`: a leader computes writes from records whose last write its disk has lost.
+- `small_disks`: a database fills the disks, and deleting its keys must make the cluster writable again.
+- `stuck_follower`: the status must not count on a follower that cannot catch up.
 """
 
 from faults.nemeses import (
     damage,
-    databases,
+    database_changes,
     disks,
     links,
+    lost_write,
     membership,
     minority,
     nodes,
@@ -30,7 +35,9 @@ from faults.nemeses import (
     partitions,
     points,
     shortage,
+    small_disks,
     splits,
+    stuck_follower,
     timing,
 )
 from faults.nemeses.nemesis import NEMESES, Nemesis
@@ -39,9 +46,10 @@ __all__ = [
     "NEMESES",
     "Nemesis",
     "damage",
-    "databases",
+    "database_changes",
     "disks",
     "links",
+    "lost_write",
     "membership",
     "minority",
     "nodes",
@@ -50,6 +58,8 @@ __all__ = [
     "partitions",
     "points",
     "shortage",
+    "small_disks",
     "splits",
+    "stuck_follower",
     "timing",
 ]

@@ -9,7 +9,7 @@ from redis.asyncio import Redis
 from redis.exceptions import RedisError
 
 from faults.checkers import Verdict
-from faults.checkers.admin.databases import check_database
+from faults.checkers.databases import check_database
 from faults.clients import Client, Invocation, Outcome, decode, encode, value_of_get
 from faults.context import DATABASE, NAMESPACE, NemesisContext
 from faults.history import Json, Op

@@ -28,7 +28,7 @@ from raftcache.client.flows.batch.sender import run_batch
 from raftcache.client.flows.retry import ClientCore
 from raftcache.client.model.ops import Operation
 from raftcache.client.sync_driver import SyncDriver
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.client.transport.blocking_transport import BlockingTransport
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 

@@ -18,14 +18,14 @@ from raftcache.client.local_cache.protocol import CacheProtocol
 from raftcache.client.local_cache.store import CopyStore
 from raftcache.client.model.ops import SERVICE
 from raftcache.client.model.options import PING_AFTER_SECONDS
-from raftcache.client.transport.http2.blocking_connection import (
+from raftcache.client.transport.blocking_connection import (
     BlockingConnection,
     open_connection,
     poll_sockets,
 )
-from raftcache.client.transport.http2.reconnect import DialFailure
-from raftcache.client.transport.http2.stream_state import StreamState
-from raftcache.client.transport.http2.tls import ReloadableTls
+from raftcache.client.transport.reconnect import DialFailure
+from raftcache.client.transport.stream_state import StreamState
+from raftcache.client.transport.tls import ReloadableTls
 from raftcache.errors import ConfigError, Overloaded, PermissionDenied, Unauthenticated
 from raftcache.v1.cache_pb2 import CacheResponse
 

@@ -11,9 +11,9 @@ from raftcache.client.flows.steps import ClientCall, PollingFlow, until_all_end
 from raftcache.client.model.errors import ClientClosed
 from raftcache.client.model.ops import Request, Response, StreamMethod
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.transport.http2.asyncio_channel import Http2Channels
-from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
-from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
+from raftcache.client.transport.asyncio_channel import Http2Channels
+from raftcache.client.transport.asyncio_stream import Http2ByteStream
+from raftcache.client.transport.exchange import CallOutcome, PendingCall, parse_response
 
 
 class TaskCall(PendingCall):

@@ -12,14 +12,25 @@ from raftcache.config.settings import RedisSection
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
-from raftcache.gateway.redis.commands import cluster, databases, migration, pubsub, transactions
+from raftcache.gateway.redis.commands import (
+    auth,
+    clients,
+    cluster,
+    config,
+    databases,
+    general,
+    migration,
+    pubsub,
+    slowlog,
+    tracking,
+    transactions,
+)
+from raftcache.gateway.redis.commands.functions import FunctionCommands
+from raftcache.gateway.redis.commands.info import InfoCommand
 from raftcache.gateway.redis.commands.listing import keys as listing_keys
 from raftcache.gateway.redis.commands.listing.scan import scan_command
-from raftcache.gateway.redis.commands.scripting.functions import FunctionCommands
-from raftcache.gateway.redis.commands.scripting.running import RunningScripts
-from raftcache.gateway.redis.commands.scripting.scripts import ScriptCommands
-from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog, tracking
-from raftcache.gateway.redis.commands.server.info import InfoCommand
+from raftcache.gateway.redis.commands.script_kill import RunningScripts
+from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.detached import run_detached

@@ -1,4 +1,4 @@
-"""Runs scripts and functions at a replica. The gateway's `commands.scripting` has the commands that manage them.
+"""Runs scripts and functions at a replica. The gateway's `commands` has the commands that manage them.
 
 - `runner`: runs an EVAL or FCALL, speculatively if it can.
 - `bridge`: runs the commands that a script calls.

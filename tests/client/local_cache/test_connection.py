@@ -13,7 +13,7 @@ import pytest
 from raftcache.client.local_cache import connection
 from raftcache.client.local_cache.cache import LocalCache
 from raftcache.client.model.ops import SERVICE
-from raftcache.client.transport.http2 import reconnect
+from raftcache.client.transport import reconnect
 from raftcache.v1.cache_pb2 import CacheRequest, CacheResponse
 from tests.framework.client.scripted_driver import Scripted
 from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
@@ -91,7 +91,7 @@ def test_a_failed_stream_is_followed_by_one_that_frees_its_copies(
 EXIT = """
 import sys, raftcache
 from raftcache.client.local_cache import connection
-from raftcache.client.transport.http2 import reconnect
+from raftcache.client.transport import reconnect
 connection.CLOSE_SECONDS = reconnect.CONNECT_SECONDS = 60
 client = raftcache.Client(sys.argv[1], cache=raftcache.Cache())
 client._driver.core.cache._connection_to(sys.argv[1]).fetch(b"k", 1)

@@ -17,9 +17,9 @@ from typing import Any
 
 import pytest
 
-from raftcache.client.transport.http2 import blocking_connection, blocking_transport, reconnect
-from raftcache.client.transport.http2.blocking_pool import CHECKED_OUT_MAX, CONNECTIONS_MAX, IDLE_SECONDS_MAX
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.client.transport import blocking_connection, blocking_transport, reconnect
+from raftcache.client.transport.blocking_pool import CHECKED_OUT_MAX, CONNECTIONS_MAX, IDLE_SECONDS_MAX
+from raftcache.client.transport.blocking_transport import BlockingTransport
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from tests.framework.client.transport_calls import (

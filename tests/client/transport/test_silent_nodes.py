@@ -15,7 +15,7 @@ import pytest
 from raftcache import AsyncClient, Client, RaftCacheError, ops
 from raftcache.client import async_driver
 from raftcache.client.flows import leader_check
-from raftcache.client.transport.http2 import blocking_transport
+from raftcache.client.transport import blocking_transport
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
 from raftcache.v1 import kv_pb2
 from tests.framework.client.scripted_driver import header, put_response, table

@@ -11,7 +11,7 @@ import pytest
 
 from raftcache.client import AsyncClient, Client, Tls
 from raftcache.client.model.errors import DeadlineExceeded
-from raftcache.client.transport.http2.tls import ReloadableTls, describe_connection_error
+from raftcache.client.transport.tls import ReloadableTls, describe_connection_error
 from raftcache.errors import ConfigError, Unauthenticated
 from raftcache.v1 import shard_map_pb2
 from tests.framework.client.scripted_driver import table

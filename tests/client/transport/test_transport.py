@@ -22,10 +22,10 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.ops import SERVICE, StreamMethod
 from raftcache.client.model.options import ClientOptions
+from raftcache.client.transport import connection_state, deadlines, exchange, reconnect
 from raftcache.client.transport.async_transport import AsyncMessageStream, AsyncTransport, TaskCall
-from raftcache.client.transport.http2 import connection_state, deadlines, exchange, reconnect
-from raftcache.client.transport.http2.asyncio_channel import CONNECTIONS_MAX
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.client.transport.asyncio_channel import CONNECTIONS_MAX
+from raftcache.client.transport.blocking_transport import BlockingTransport
 from raftcache.errors import BatchTooLarge, OutcomeUnknown, PermissionDenied, Unavailable
 from raftcache.net import addresses, dial
 from raftcache.net.dial import dial as connected_socket

@@ -7,8 +7,8 @@ from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.ops import UnaryMethod
 from raftcache.client.model.options import ClientOptions
-from raftcache.client.transport.http2.blocking_pool import BlockingPool
-from raftcache.client.transport.http2.blocking_transport import BlockingTransport
+from raftcache.client.transport.blocking_pool import BlockingPool
+from raftcache.client.transport.blocking_transport import BlockingTransport
 from raftcache.v1 import kv_pb2
 from tests.framework.network.raw_http2_node import OK_BODY, until
 

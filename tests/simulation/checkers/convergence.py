@@ -14,7 +14,7 @@ from raftcache.catalog.shard_change import ClosedShard
 from raftcache.model.ids import NodeId, ReplicaId, ShardId
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult
-from tests.simulation.workloads.exactly_once.counters import Counter
+from tests.simulation.workloads.counters import Counter
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World

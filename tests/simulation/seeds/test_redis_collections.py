@@ -12,7 +12,7 @@ from faults.scenarios.queues import HANDOFFS
 from tests.simulation.faults.plan import targeted
 from tests.simulation.run import run
 from tests.simulation.search import assert_passes_with
-from tests.simulation.workloads.exactly_once.databases import CHECKED
+from tests.simulation.workloads.database_pipelines import CHECKED
 from tests.simulation.workloads.features import REDIS_FEATURES, plan_with
 from tests.simulation.zoo import BUGS, broken
 

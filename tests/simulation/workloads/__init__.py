@@ -2,7 +2,10 @@
 
 Workloads that any seed may run:
 - `clients`: gets, puts and stale reads, recorded for the linearizability check.
-- `exactly_once`: writes that are repeated under a session or with an idempotency key.
+- `counters`: increments that are retried under a session, and must count exactly once.
+- `pipelines`: several commands in flight under one session.
+- `idempotency`: writes that are repeated with idempotency keys.
+- `database_pipelines`: Redis pipelines that alternate between two databases.
 - `operator`: joins nodes, moves replicas and transfers leaderships.
 
 Workloads for one feature, each with its own invariants:

@@ -12,7 +12,7 @@ from raftcache.shard.request import Request
 from raftcache.statemachine.idempotency.records import IdempotencyToken
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Get, Operation, Result
-from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS, SingleReplySink
+from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:

@@ -20,12 +20,12 @@ from tests.simulation.workloads.all_shards.namespaces import NamespaceWorkload
 from tests.simulation.workloads.all_shards.ranges import RangeWorkload
 from tests.simulation.workloads.client_cache.readers import CacheReaders
 from tests.simulation.workloads.client_cache.writers import CacheWriters
+from tests.simulation.workloads.database_pipelines import TwoDatabasesWorkload
 from tests.simulation.workloads.eviction import EvictionWorkload
-from tests.simulation.workloads.exactly_once.databases import TwoDatabasesWorkload
-from tests.simulation.workloads.exactly_once.idempotency import IdempotencyWorkload
 from tests.simulation.workloads.expiry import ExpiryWorkload
 from tests.simulation.workloads.expiry_index import ExpiryIndexWorkload
 from tests.simulation.workloads.feature import Feature
+from tests.simulation.workloads.idempotency import IdempotencyWorkload
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload

@@ -56,7 +56,7 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations import Delete, Operation, Put, Scan, ScanResult, WriteResult
 from raftcache.statemachine.split import open_commands
 from tests.simulation.workloads.clients import KEYS
-from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS, SingleReplySink
+from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.workloads.feature import Feature, Outcome
 
 if TYPE_CHECKING:

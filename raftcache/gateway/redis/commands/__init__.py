@@ -10,8 +10,16 @@ The commands on keys are in `raftcache.redis.commands`.
 - `transactions`: MULTI, EXEC and WATCH.
 - `refill`: a transaction that flushes a large database.
 - `migration`: MIGRATION, for live imports and exports.
-- `scripting`: EVAL, FCALL, SCRIPT and FUNCTION.
+- `scripts`: EVAL, EVALSHA, FCALL and the script cache.
+- `functions`: FUNCTION, which manages the libraries.
+- `script_kill`: SCRIPT KILL and FUNCTION KILL.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
-- `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.
+- `auth`: AUTH, HELLO and ACL.
+- `clients`: CLIENT.
+- `tracking`: CLIENT TRACKING and the other subcommands for client-side caching.
+- `config`: CONFIG GET and CONFIG SET.
+- `info`: INFO.
+- `slowlog`: SLOWLOG.
+- `general`: PING, COMMAND, MONITOR and others.
 """

@@ -6,9 +6,9 @@ The port has no keys, and its channels are apart from those of the Redis port. E
 from collections.abc import Callable
 from typing import Final
 
+from raftcache.gateway.redis.commands import auth, clients, general
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.server import auth, clients, general
-from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
+from raftcache.gateway.redis.commands.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.sentinel.cut_off import CutOffMonitor
 from raftcache.gateway.redis.sentinel.master import MasterChooser

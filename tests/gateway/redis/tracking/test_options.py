@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftcache.gateway.redis.commands.server.tracking import PREFIXES_MAX, _merge_prefixes
+from raftcache.gateway.redis.commands.tracking import PREFIXES_MAX, _merge_prefixes
 from raftcache.gateway.redis.state.pubsub.subscriptions import BACKLOG_BYTES_MAX
 from raftcache.gateway.redis.tracking.client import MESSAGE_BYTES_MAX
 from raftcache.gateway.redis.tracking.tracker import LONG_KEY_BYTES

@@ -20,7 +20,7 @@ from raftcache.server.listeners import build_routes
 from raftcache.v1 import kv_pb2
 from tests.framework.gateway.memory_node import call_of
 from tests.simulation.workloads.all_shards.sequential import Done, SequentialWorkload, Steps, WrittenKeys
-from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS
+from tests.simulation.workloads.counters import TIMEOUT_NS
 from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.nodes import SimulatedNode
 

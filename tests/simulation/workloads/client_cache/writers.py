@@ -40,7 +40,7 @@ from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, Eviction
 from tests.simulation.checkers.history import Event
 from tests.simulation.faults.plan import CACHE_SCENARIOS
 from tests.simulation.workloads.clients import ask_and_record
-from tests.simulation.workloads.exactly_once.counters import USER, SingleReplySink
+from tests.simulation.workloads.counters import USER, SingleReplySink
 from tests.simulation.workloads.feature import Feature, Outcome
 from tests.simulation.world.nodes import SimulatedNode
 

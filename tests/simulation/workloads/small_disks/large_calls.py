@@ -8,7 +8,7 @@ from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Delete, Touch
 from tests.simulation.faults.plan import DAY_MS
 from tests.simulation.workloads.all_shards.sequential import Steps
-from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS
+from tests.simulation.workloads.counters import TIMEOUT_NS
 from tests.simulation.workloads.small_disks.recovery import SmallDiskWorkload
 
 VALUE_SIZES = (

@@ -26,10 +26,10 @@ from raftcache.client.flows.steps import (
 )
 from raftcache.client.model.errors import ClientClosed, InheritedCall
 from raftcache.client.model.options import PING_AFTER_SECONDS, ClientOptions
-from raftcache.client.transport.http2.blocking_connection import BlockingConnection, poll_sockets
-from raftcache.client.transport.http2.blocking_pool import BlockingPool, PoolContext
-from raftcache.client.transport.http2.exchange import CallOutcome, PendingCall, parse_response
-from raftcache.client.transport.http2.stream_state import StreamState
+from raftcache.client.transport.blocking_connection import BlockingConnection, poll_sockets
+from raftcache.client.transport.blocking_pool import BlockingPool, PoolContext
+from raftcache.client.transport.exchange import CallOutcome, PendingCall, parse_response
+from raftcache.client.transport.stream_state import StreamState
 from raftcache.clock import NS_PER_SECOND, SystemClock
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class BlockingTransport:
         pool = self._pools.get(endpoint)
         if pool is None:
             if self._tls is not None and self._context.tls is None:
-                from raftcache.client.transport.http2.tls import ReloadableTls
+                from raftcache.client.transport.tls import ReloadableTls
 
                 self._context.tls = ReloadableTls(self._tls)
             pool = self._pools.setdefault(endpoint, BlockingPool(endpoint, self._context))

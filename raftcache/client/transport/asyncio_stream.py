@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftcache.client.transport.http2.stream_state import StreamState
+from raftcache.client.transport.stream_state import StreamState
 
 
 class Http2ByteStream(StreamState):

@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from raftcache.client.flows.failure import attempt_timed_out
-from raftcache.client.transport.http2.exchange import Exchange
+from raftcache.client.transport.exchange import Exchange
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 
 BUCKET_NS: Final = 8 * NS_PER_MS

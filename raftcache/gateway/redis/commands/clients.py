@@ -11,7 +11,7 @@ from raftcache.auth.roles import Privilege
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.server.info import visible_clients
+from raftcache.gateway.redis.commands.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.client.flows.failure import CallFailure, never_sent
-from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.client.transport.connection_state import ConnectionState
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import RaftCacheError, Unauthenticated, Unavailable
 
@@ -82,7 +82,7 @@ def explain_dial_error(error: Exception, connection: ConnectionState | None) -> 
     # Imported late: a command without TLS starts faster without them.
     import ssl
 
-    from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
+    from raftcache.client.transport.tls import describe_connection_error, error_class_of
 
     why = "it does not respond" if isinstance(error, TimeoutError) else describe_connection_error(error)
     error_class = error_class_of(error) if connection is None else connection.error_class

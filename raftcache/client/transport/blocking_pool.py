@@ -27,17 +27,17 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.client.flows.failure import client_closed
 from raftcache.client.model.options import PING_AFTER_SECONDS
-from raftcache.client.transport.http2 import reconnect
-from raftcache.client.transport.http2.blocking_connection import (
+from raftcache.client.transport import reconnect
+from raftcache.client.transport.blocking_connection import (
     BlockingConnection,
     open_connection,
     poll_sockets,
 )
-from raftcache.client.transport.http2.exchange import Exchange
+from raftcache.client.transport.exchange import Exchange
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 
 if TYPE_CHECKING:
-    from raftcache.client.transport.http2.tls import ReloadableTls
+    from raftcache.client.transport.tls import ReloadableTls
 
 CHECKED_OUT_MAX: Final = 4
 """The maximum number of connections to one endpoint that threads use exclusively at one time. More calls than that are

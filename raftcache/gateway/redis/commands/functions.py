@@ -37,7 +37,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.gateway.redis.commands.database_changes import DatabaseChange
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.scripting.running import RunningScripts
+from raftcache.gateway.redis.commands.script_kill import RunningScripts
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.rpcs import RunningScript
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES

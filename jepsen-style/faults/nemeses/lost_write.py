@@ -1,7 +1,9 @@
 """A leader's disk loses a write, so that some records are old but intact. Clients then increment the numbers in them.
 
 The Merkle tree must reject these records, even right after a start ("Damaged data" in docs/reference/guarantees.md). Only
-this nemesis' own records are put back, and it judges what the nodes hold after the repair.
+this nemesis' own records are put back, and it judges what the nodes hold after the repair: each must have the
+acknowledged number, although a node or link has failed meanwhile. It has a database of its own, so it runs beside any
+workload. It reverts individual records, not whole pages.
 """
 
 import asyncio

@@ -1,25 +1,39 @@
-"""Nemeses that run an administrator's commands on the database of the workload `database`."""
+"""Nemeses that run an administrator's commands on the database of the workload `database`.
+
+What each nemesis requires
+--------------------------
+- `flush`, `drop`: FLUSHDB runs, or the namespace is dropped and recreated. No old key reappears, and no later write is
+  lost.
+- `convert`: `raftcache namespace convert` runs while writers wait and readers continue. Every key remains linearizable,
+  even on the node that missed the conversion.
+- `backup`: A backup is killed after its first shard, resumed after a conversion, and restored under another name. Each
+  restored key has a value that it had during the backup.
+- `revoke`: A user is granted read permission on the database, and then loses it. The user never reads another
+  namespace. After 2 s, nodes that confirmed the revocation deny all of the user's reads.
+
+No run restores an entire cluster.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 
 from faults.context import DATABASE, NAMESPACE, NemesisContext
-from faults.nemeses.databases import commands
+from faults.nemeses import database_commands
 from faults.nemeses.minority import BROKEN_LINK, FAULTS, minority_fault, until_served
 from faults.nemeses.nemesis import nemesis
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.processes import Node, wait_until
 from raftcache.admin.v1 import admin_pb2
 
-COMMANDS: dict[str, commands.Command] = {
-    "flush": commands.flush,
-    "drop": commands.drop,
-    "conversion": commands.convert,
-    "revocation": commands.revoke,
-    "backup": commands.back_up,
-    "backup across a flush": partial(commands.back_up, across=commands.flush),
-    "backup across a conversion": partial(commands.back_up, across=commands.convert),
+COMMANDS: dict[str, database_commands.Command] = {
+    "flush": database_commands.flush,
+    "drop": database_commands.drop,
+    "conversion": database_commands.convert,
+    "revocation": database_commands.revoke,
+    "backup": database_commands.back_up,
+    "backup across a flush": partial(database_commands.back_up, across=database_commands.flush),
+    "backup across a conversion": partial(database_commands.back_up, across=database_commands.convert),
 }
 CLIENT_SECONDS = 3.0
 """How long a fault outlasts a command. Clients overwrite keys meanwhile, and send requests to the faulty node."""
@@ -79,7 +93,7 @@ async def _amid_faults(context: NemesisContext, names: list[str]) -> str:
     cluster, done = context.cluster, []
     await cluster.set("balance.leaders", "off")  # A leader transfer could end an outage by chance.
     if cluster.has_access_control and not context.database.guests:
-        await commands.revoke(context, context.nodes)
+        await database_commands.revoke(context, context.nodes)
     for name, fault in zip(names, context.random.sample(FAULTS, len(names)), strict=True):
         await cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
         victim = await _separate_leaders(context) if fault == BROKEN_LINK else context.random.choice(context.nodes)

@@ -18,8 +18,8 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from raftcache.client.transport.http2 import reconnect
-from raftcache.client.transport.http2.connection_state import ConnectionState
+from raftcache.client.transport import reconnect
+from raftcache.client.transport.connection_state import ConnectionState
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
@@ -27,7 +27,7 @@ from raftcache.net.addresses import ATTEMPT_DELAY_SECONDS, interleave_families
 if TYPE_CHECKING:
     import ssl
 
-    from raftcache.client.transport.http2.tls import ReloadableTls
+    from raftcache.client.transport.tls import ReloadableTls
 
 READ_BYTES: Final = 64 << 10
 """The size of one read from the socket. It is more than a TLS record, so that OpenSSL buffers nothing that `poll`
@@ -123,7 +123,7 @@ class BlockingConnection(ConnectionState):
                 socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
     def _fail(self, error: OSError) -> None:
-        from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
+        from raftcache.client.transport.tls import describe_connection_error, error_class_of
 
         self.close(describe_connection_error(error) or "the connection was closed", error_class_of(error))
 

@@ -12,10 +12,10 @@ import ssl
 from typing import Final, Protocol
 
 from raftcache.client.model.options import PING_AFTER_SECONDS
-from raftcache.client.transport.http2.connection_state import ConnectionState
-from raftcache.client.transport.http2.deadlines import DeadlineTimer
-from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import describe_connection_error, error_class_of
+from raftcache.client.transport.connection_state import ConnectionState
+from raftcache.client.transport.deadlines import DeadlineTimer
+from raftcache.client.transport.exchange import Exchange
+from raftcache.client.transport.tls import describe_connection_error, error_class_of
 from raftcache.clock import NS_PER_SECOND, Clock
 
 KEEPALIVE_SECONDS: Final = 20.0

@@ -17,7 +17,7 @@ from raftcache.config.settings import LimitsSection
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.commands.database_changes import DatabaseChange, change_author, rights_check
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.server.info import visible_memory_limit
+from raftcache.gateway.redis.commands.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
 from raftcache.gateway.redis.state.slow_log import SETTING_RANGES

@@ -4,9 +4,9 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.commands.clients import check_name_length, check_printable
 from raftcache.gateway.redis.commands.definition import gateway_command
-from raftcache.gateway.redis.commands.server.clients import check_name_length, check_printable
-from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
+from raftcache.gateway.redis.commands.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.redis.protocol.replies import CommandError, text
 from raftcache.redis.runtime.command_table import RedisCommand, RequiredRight

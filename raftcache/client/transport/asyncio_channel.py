@@ -22,12 +22,12 @@ from typing import Final
 
 from raftcache.client.flows.failure import attempt_timed_out, client_closed
 from raftcache.client.model.options import Tls
-from raftcache.client.transport.http2 import reconnect
-from raftcache.client.transport.http2.asyncio_connection import AsyncioConnection
-from raftcache.client.transport.http2.asyncio_stream import Http2ByteStream
-from raftcache.client.transport.http2.deadlines import DeadlineTimer
-from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.client.transport.http2.tls import ReloadableTls
+from raftcache.client.transport import reconnect
+from raftcache.client.transport.asyncio_connection import AsyncioConnection
+from raftcache.client.transport.asyncio_stream import Http2ByteStream
+from raftcache.client.transport.deadlines import DeadlineTimer
+from raftcache.client.transport.exchange import Exchange
+from raftcache.client.transport.tls import ReloadableTls
 from raftcache.clock import Clock, SystemClock
 from raftcache.net.dial import dial
 from raftcache.net.tls_alerts import sending_alert

@@ -18,7 +18,7 @@ from typing import Final, assert_never
 
 from raftcache.client.flows.failure import never_sent, response_lost, stream_refused
 from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS
-from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, request_shape
+from raftcache.client.transport.exchange import STREAM_WINDOW, Exchange, request_shape
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import RaftCacheError, Unavailable, WrongPort
 from raftcache.net.http2.client import Http2ClientConnection

@@ -43,7 +43,7 @@ from raftcache.statemachine.operations import (
     TransactionResult,
     WriteResult,
 )
-from tests.simulation.workloads.exactly_once.counters import TIMEOUT_NS, SingleReplySink
+from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:

@@ -1,4 +1,8 @@
-"""Takes the status at its word: if it says that a failure is tolerated, a leader is killed, and its shard must serve."""
+"""Takes the status at its word: if it says that a failure is tolerated, a leader is killed, and its shard must serve.
+
+A follower needs a snapshot, but no disk has space for it until later. The nemesis needs root. It has a database of its
+own, so it runs beside any workload.
+"""
 
 import asyncio
 import contextlib

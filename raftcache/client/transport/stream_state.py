@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from raftcache.client.flows.failure import CallFailure, never_sent, response_lost
 from raftcache.client.flows.tracing import current_traceparent
-from raftcache.client.transport.http2.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_error_status
+from raftcache.client.transport.exchange import STREAM_WINDOW, CallOutcome, Exchange, failure_from_error_status
 from raftcache.net.http2.grpc_wire import TRACEPARENT_FIELD, WireError, frame_message
 
 if TYPE_CHECKING:
-    from raftcache.client.transport.http2.exchange import CallConnection
+    from raftcache.client.transport.exchange import CallConnection
     from raftcache.net.http2.hpack import HeaderList
     from raftcache.net.http2.stream import HeadersReceived, Http2Stream
 

@@ -1,1 +1,0 @@
-"""Tests of pub/sub and keyspace events."""

@@ -1,1 +1,0 @@
-"""Tests of the Redis commands that describe or manage the server."""
