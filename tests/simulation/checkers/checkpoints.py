@@ -164,7 +164,7 @@ class CheckpointChecker:
         if not disk.exists(directory):
             return True
         manifest, damaged = read_manifest(disk, directory)
-        if not stores or stores[0]._records is None or manifest is None or damaged:
+        if not stores or stores[0].database._records is None or manifest is None or damaged:
             return False
         live = stores[0]._live
         assert isinstance(live, PagedEngine), "the simulator has no other engine"
