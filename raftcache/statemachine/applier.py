@@ -147,7 +147,7 @@ class EntryApplier:
         self.progress = None
 
     def _finish_command(self) -> Iterator[None]:
-        """Runs `rest`, the remaining work of a command that has ended leases: the removal of their keys."""
+        """Runs the remaining work of a command that has ended leases: the removal of their keys."""
         keys = self._keys
         begun_bytes = keys.work_bytes
         rest = keys.pending_work
