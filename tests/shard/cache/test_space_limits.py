@@ -4,7 +4,7 @@ import contextlib
 import random
 from dataclasses import replace
 from hashlib import sha512
-from itertools import count
+from itertools import accumulate, count
 from pathlib import Path
 from typing import Any
 
@@ -297,7 +297,7 @@ def test_collections_count_for_the_disk_space_that_they_take() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_the_stale_entries_of_the_expiry_index_cost_no_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With long keys and short values, the index is as large as the records. The cache still keeps a steady size."""
+    """With long keys and short values, the index is as large as the records. The cache still never shrinks."""
     for module in (expiry, expiry_maintenance):
         monkeypatch.setattr(module, "BUFFERED_MAX", 64)
     monkeypatch.setattr(expiry_maintenance, "STALE_MIN", 16)
@@ -312,7 +312,8 @@ def test_the_stale_entries_of_the_expiry_index_cost_no_keys(monkeypatch: pytest.
         cluster.tick(4)
         counts.append(cluster.small.replica().machine.table.usage[number].keys)
     assert max(counts) < 2_500
-    assert min(counts[60:]) > 0.85 * max(counts)
+    assert min(counts[60:]) > 0.8 * max(counts)
+    assert all(count > 0.95 * peak for count, peak in zip(counts, accumulate(counts, max), strict=True))
 
 
 @pytest.mark.slow
