@@ -21,6 +21,7 @@ from raftcache import ops
 from raftcache.config.quantities import MIB
 from raftcache.formats.feature_level import BASE, NEWEST
 from raftcache.recovery.verify import DataDirectoryCheck
+from raftcache.storage.fs.disk import OsDisk
 from raftcache.toolkit.exits import ExitCode
 from tests.compatibility import older_release, power, sample_data, stored
 from tests.compatibility.baselines import Baseline
@@ -239,6 +240,7 @@ def test_power_cuts_during_the_conversion_lose_nothing(disks: list[Loop], old: O
     fill_disks_and_start(old, disks)
     for converting, its_disk in zip(nodes, disks, strict=True):
         its_disk.free()
+        OsDisk().fsync_directory(str(its_disk.path))  # Otherwise the power cut would fill the disk again.
         wait_until(lambda node=converting: bool(node.events("state_converted")), "a stored tree", PATIENT_SECONDS)
         power.cut(nodes, disks, random)
         interrupted += stored.converted_shards(converting.data) < SHARDS
