@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from msgspec import msgpack
 
 from raftcache.errors import IdentityMismatch, Overloaded, ProtocolError, UnsupportedVersion, WrongNode
+from raftcache.formats.feature_level import BASE
 from raftcache.model.ids import ClusterId, NodeId
 from raftcache.transport.handshake import (
     ANY_NODE,
@@ -30,8 +31,8 @@ from raftcache.transport.handshake import (
 )
 from tests.framework.properties import CHARACTERS
 
-MINE = PeerIdentity(ClusterId(70), NodeId(1), 5, ("127.0.0.1", 7401), 8 << 20)
-THEIRS = PeerIdentity(ClusterId(70), NodeId(2), 3, ("127.0.0.1", 7411), 8 << 20)
+MINE = PeerIdentity(ClusterId(70), NodeId(1), 5, ("127.0.0.1", 7401), 8 << 20, BASE)
+THEIRS = PeerIdentity(ClusterId(70), NodeId(2), 3, ("127.0.0.1", 7411), 8 << 20, BASE)
 HELLO = Hello(THEIRS, NodeId(1), ConnectionPurpose.LINK)
 
 identities = st.builds(
@@ -126,8 +127,8 @@ def test_release_below_the_feature_level_is_refused() -> None:
     """Dialer and acceptor both refuse a release below the cluster's feature level, with advice, unless there is no
     cluster yet.
     """
-    newer = replace(THEIRS, feature_level=2)
-    for theirs, fits in ((THEIRS, False), (newer, True), (replace(THEIRS, cluster=NO_CLUSTER), True)):
+    older = replace(THEIRS, feature_level=1)
+    for theirs, fits in ((older, False), (THEIRS, True), (replace(older, cluster=NO_CLUSTER), True)):
         hello = decode_hello(encode_hello(replace(HELLO, identity=theirs)))
         verdict = check_hello(hello, MINE, newest_incarnation=0, level=2)
         error = check_hello_reply(
