@@ -119,7 +119,7 @@ proto-drift: setup ## Check that the generated code is up to date.
 
 # The baselines are files and not tags, so that a shallow clone and a source archive can be checked.
 proto-breaking: setup ## Check that the protocol does not break clients of a release.
-	for baseline in tests/compatibility/releases/*/protocol.binpb; do $(BIN)/buf breaking proto --against $$baseline; done
+	$(BIN)/python proto/breaking.py tests/compatibility/releases/*/protocol.binpb
 
 # make baselines FORCE=1    also replaces those of a version that counts as released
 baselines: setup redis ## Record the formats and interfaces of this version, for later ones to keep.
