@@ -38,7 +38,7 @@ def keep_busy() -> None:
     Repacker._room_bytes_min = lambda self: 1 << 60
     repacking.GAIN_DIVISOR = 1 << 60
     # Files are checked in threads and other processes, so only the live records cost the event loop time.
-    Scrubber._check_database = lambda self, replica: iter(())
+    Scrubber._check_database = Scrubber._check_segment = lambda self, subject: iter(())
 
 
 if __name__ == "__main__":
