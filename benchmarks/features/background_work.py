@@ -58,12 +58,13 @@ def measure(name: str, cluster: Cluster, client: redis.Redis, options: argparse.
     node = cluster.nodes[0]
     assert node.process is not None
     latencies_ns(client, rate=options.rate, seconds=SETTLE_SECONDS)
-    before = {kind: len(node.events(event)) for kind, event in PASS_EVENTS.items()}
+    before = {kind: node.metric("raftcache_events_total", event=event) for kind, event in PASS_EVENTS.items()}
     used = cpu_seconds(node.process.pid)
     found = latencies_ns(client, rate=options.rate, seconds=options.seconds)
     share = (cpu_seconds(node.process.pid) - used) / options.seconds
     times = ", ".join(f"p{100 * each:g} {percentile(found, each) / NS_PER_MS:.1f}" for each in (0.5, 0.99, 0.999))
-    passes = ", ".join(f"{kind} {len(node.events(event)) - before[kind]}" for kind, event in PASS_EVENTS.items())
+    after = {kind: node.metric("raftcache_events_total", event=event) for kind, event in PASS_EVENTS.items()}
+    passes = ", ".join(f"{kind} {after[kind] - before[kind]:.0f}" for kind in PASS_EVENTS)
     print(f"{name}: {times} ms; {share:.0%} of a core; passes: {passes}")
 
 

@@ -5,7 +5,7 @@ A *task* is a generator. It does one step of a millisecond or two, and then yiel
     def _repack(self, replica: Replica) -> Steps[None]:
         while not finished:
             yield from when_cached(partial(rewrite_some, replica))
-            yield WaitFor.TURN
+            yield Until.TURN
 
 Each kind of work has a *lane*. The lanes take turns, and so do the tasks of a lane. A task that waits holds up its
 lane, so that a thousand replicas do not request their pages, or ask another node, all at once.
@@ -47,7 +47,7 @@ a tick also in the simulator, whose clock stands still during a step.
 _T = TypeVar("_T")
 
 
-class WaitFor(Enum):
+class Until(Enum):
     """The things for which a task commonly waits."""
 
     TURN = auto()
@@ -58,8 +58,8 @@ class WaitFor(Enum):
     """The next tick."""
 
 
-Wait = WaitFor | Callable[[Callable[[], None]], None]
-"""A `WaitFor`, or a function that starts something and later calls its argument on the event loop."""
+Wait = Until | Callable[[Callable[[], None]], None]
+"""A `Until`, or a function that starts something and later calls its argument on the event loop."""
 Steps = Generator[Wait, None, _T]
 """A task, or a part of one that returns a value."""
 
@@ -76,7 +76,7 @@ def when_cached(step: Callable[[], _T]) -> Steps[_T]:
             raise
         except NotCached:
             pass
-        yield WaitFor.PAGES
+        yield Until.PAGES
 
 
 def outcome_of(begin: Callable[[Callable[[_T], None]], None]) -> Steps[_T]:
@@ -179,20 +179,20 @@ class StepRunner:
         if self._is_closed:
             return
         lane, clock = self._ready.popleft(), self._env.clock
-        wait: Wait = WaitFor.TICK
+        wait: Wait = Until.TICK
         if lane.credit_ns > 0:
             began_ns = clock.monotonic_ns()
             wait = self._step(lane)
             # A longer step was held up, as by a pause of the process, and its debt would stop the work for long.
             spent_ns = min(clock.monotonic_ns() - began_ns, self._env.settings.raft.tick_ns)
-            spent_ns = max(spent_ns, STEP_NS_MIN) if isinstance(wait, WaitFor) else spent_ns
+            spent_ns = max(spent_ns, STEP_NS_MIN) if isinstance(wait, Until) else spent_ns
             self._credit_ns -= spent_ns
             lane.credit_ns -= spent_ns
-        if wait is WaitFor.TURN:
+        if wait is Until.TURN:
             self._wake(lane)
-        elif wait is WaitFor.TICK:
+        elif wait is Until.TICK:
             self._until_tick.append(lane)
-        elif wait is WaitFor.PAGES:
+        elif wait is Until.PAGES:
             self._env.prefetcher.wait_in_background(partial(self._wake, lane))
         else:
             wait(partial(self._wake, lane))
@@ -210,13 +210,11 @@ class StepRunner:
                 wait = task.advance()
             except RecordLost:
                 del lane.tasks[key]
-                return (
-                    WaitFor.PAGES
-                )  # The error makes the prefetcher delay the next wait, which must not be a client's.
+                return Until.PAGES  # The error makes the prefetcher delay the next wait, which must not be a client's.
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
         del lane.tasks[key]
         if wait is None:
-            return WaitFor.TURN
+            return Until.TURN
         lane.tasks[key] = task
         return wait

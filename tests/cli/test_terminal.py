@@ -88,7 +88,7 @@ def test_a_pipe_gets_colour_only_on_request(command: str, run: Run, troubled: st
 def test_an_output_that_is_not_utf_8_gets_replacement_characters(troubled: str) -> None:
     """Latin-1 has neither the lines of a diagram nor the ellipsis of an abbreviated name."""
     runner = CliRunner(charset="latin-1")
-    assert "?? gateway" in runner.invoke(main, ["help", "tracing"]).stdout
+    assert "?? gateway" in runner.invoke(main, ["help", "monitoring"]).stdout
     assert "?raftcache-" in runner.invoke(main, ["status", "--endpoints", troubled]).stdout
 
 

@@ -15,7 +15,7 @@ from raftcache.shard.background import (
     BackgroundLane,
     StepRunner,
     Steps,
-    WaitFor,
+    Until,
     outcome_of,
     when_cached,
 )
@@ -40,7 +40,7 @@ class Rig:
         while True:
             self.steps.append(name)
             self.node.clock.advance_ns(step_ms * NS_PER_MS)
-            yield WaitFor.TURN
+            yield Until.TURN
 
     def start(self, steps: Steps[None], lane: BackgroundLane | None = None) -> BackgroundLane:
         lane = lane or self.runner.add_lane()
@@ -137,7 +137,7 @@ def test_waiting_task_holds_up_only_its_lane(rig: Rig) -> None:
 
 def test_task_can_wait_for_the_next_tick(rig: Rig) -> None:
     """It then takes one step in each."""
-    rig.start(rig.steps.append("a") or WaitFor.TICK for _ in count())
+    rig.start(rig.steps.append("a") or Until.TICK for _ in count())
     rig.tick(3)
     assert ["a"] * 3 == rig.steps
 

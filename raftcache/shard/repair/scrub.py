@@ -27,7 +27,7 @@ from typing import Final
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import Corruption, NotCached, RecordLost
 from raftcache.flow_control.time_budget import TimeBudget
-from raftcache.shard.background import Steps, WaitFor, outcome_of
+from raftcache.shard.background import Steps, Until, outcome_of
 from raftcache.shard.core import NodeCore
 from raftcache.shard.repair.checkpoint_verification import CheckpointVerifier
 from raftcache.shard.repair.log_repair import LogRepair
@@ -167,7 +167,7 @@ class Scrubber:
     def _within_rate(self, steps: Steps[None]) -> Steps[None]:
         """Takes the endless `steps` while the rate limit has credit."""
         while True:
-            yield next(steps) if self._rate.credit_bytes > 0 else WaitFor.TICK
+            yield next(steps) if self._rate.credit_bytes > 0 else Until.TICK
 
     def _passes(self) -> Steps[None]:
         """Runs one pass after another, and emits `scrub_finished` after each."""
@@ -185,7 +185,7 @@ class Scrubber:
             self._env.observer.event(
                 "scrub_finished", bytes=self._rate.end_pass(), seconds=seconds, damaged=self._findings - findings
             )
-            yield WaitFor.TURN
+            yield Until.TURN
 
     # --- What is read -------------------------------------------------------------------------------------------------
 
@@ -256,7 +256,7 @@ class Scrubber:
                 if isinstance(error, (Corruption, StateLost)):
                     self._report(replica.state.files.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
-            yield WaitFor.TURN if is_cached else WaitFor.PAGES
+            yield Until.TURN if is_cached else Until.PAGES
         if not audit.is_complete and self._still_uses(replica, machine):
             # New keys arrived faster than they were read, so only a retained commit can be checked to its end.
             path = replica.state.files.data_path

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftcache.shard.background import StepRunner, Steps, WaitFor
+from raftcache.shard.background import StepRunner, Steps, Until
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard, is_disk_starved
@@ -100,15 +100,15 @@ class Repacker:
             bytes_max = min(STEP_BYTES, self._env.disk_free() // 32)
             if self._space.is_used_up(replica):
                 self._checkpointer.request(replica)
-                yield WaitFor.TICK
+                yield Until.TICK
             elif not machine.table.records.stored.request_range(key, _DATA_END, STEP_RECORDS, bytes_max):
-                yield WaitFor.PAGES
+                yield Until.PAGES
             else:
                 before = state.pages.space()[0]
                 key = state.database.repack(key, _DATA_END, records_max=STEP_RECORDS, bytes_max=bytes_max)
                 freed_bytes += before - state.pages.space()[0]
                 if key < _DATA_END:
-                    yield WaitFor.TURN
+                    yield Until.TURN
         self._remaining_slack[replica] = slack_bytes - freed_bytes
         if freed_bytes:
             self._checkpointer.request(replica, anew=True)

@@ -6,7 +6,7 @@ from statistics import median
 import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
-from raftcache.shard.background import Steps, WaitFor
+from raftcache.shard.background import Steps, Until
 from raftcache.shard.cache.eviction import budget, evictor, warmup
 from raftcache.shard.cache.eviction.budget import DIVIDE_EVERY_TICKS
 from raftcache.shard.rpc.messages import EVICTION_ORDER
@@ -160,7 +160,7 @@ def give_up_on_peers(_: warmup.EvictionWarmup, task: warmup.WarmupTask) -> Steps
     """Replaces the warm-up by one that hangs where it would begin to read the stored records."""
     task.policy.awaits_peers = False
     while True:
-        yield WaitFor.TICK
+        yield Until.TICK
 
 
 @pytest.mark.slow
