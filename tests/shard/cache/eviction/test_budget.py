@@ -9,7 +9,7 @@ from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.shard.background import Steps, Until
 from raftcache.shard.cache.eviction import budget, evictor, warmup
 from raftcache.shard.cache.eviction.budget import DIVIDE_EVERY_TICKS
-from raftcache.shard.rpc.messages import EVICTION_ORDER
+from raftcache.shard.rpc.messages import EVICTION_ORDER, USE_SKETCH
 from raftcache.statemachine.indexes.key_queues import HANDLE_BYTES
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.use_sketch import BYTES_PER_KEY, CHUNK_BYTES
@@ -137,6 +137,27 @@ def test_a_restart_reads_no_key_to_find_that_they_do_not_fit(monkeypatch: pytest
     nodes.tick(3 * DIVIDE_EVERY_TICKS)
     assert table_of(node).indexes.eviction_policies[CACHE].is_sketch_complete
     assert ([], []) == (nodes.held, [key for key in read if key.startswith(data_prefix(CACHE))])
+
+
+def test_warm_ups_wait_only_once_for_a_node_that_hangs() -> None:
+    """A timeout for each cache of each shard would delay eviction for many minutes after a restart."""
+    nodes = InProcessCluster(3)
+    admin = nodes[1].administration.namespaces
+    for name in "abcd":
+        administer(nodes, admin.create(name, NamespaceChange(eviction=Eviction.LRU)))
+        nodes.tick(20)
+        number = nodes[1].engine.metadata.namespaces.named(name).number
+        nodes.ask(nodes[1], PutMany(HOT, HOT, 0, number), shard=SHARD)
+    leader = nodes.lead()
+    restarted = next(node for node in nodes if node is not leader)
+    restarted.stop()
+    nodes.hold_calls = lambda call: (
+        call.target == leader.node and call.kind in (USE_SKETCH.number, EVICTION_ORDER.number)
+    )
+    restarted.start()
+    nodes.tick(60)
+    policies = table_of(restarted).indexes.eviction_policies.values()
+    assert (1, [True] * 4) == (len(nodes.held), [each.has_complete_order for each in policies])
 
 
 @pytest.mark.slow
