@@ -43,6 +43,10 @@ STEP_NS_MIN: Final = 250_000
 """A step counts as at least this long, unless it only hands work to a thread or another node. That bounds the steps of
 a tick also in the simulator, whose clock stands still during a step.
 """
+STEPS_IN_A_ROW_MAX: Final = 16
+"""A task keeps its turn while it waits for pages, or the pages of a thousand others could displace them before it has
+used them. After this many steps, which is enough to descend two cold trees, it gives way all the same.
+"""
 
 _T = TypeVar("_T")
 
@@ -59,7 +63,7 @@ class Until(Enum):
 
 
 Wait = Until | Callable[[Callable[[], None]], None]
-"""A `Until`, or a function that starts something and later calls its argument on the event loop."""
+"""An `Until`, or a function that starts something and later calls its argument on the event loop."""
 Steps = Generator[Wait, None, _T]
 """A task, or a part of one that returns a value."""
 
@@ -99,6 +103,7 @@ class _SteppedTask:
     replica: Replica | None
     machine: StateMachine | None
     is_wanted: Callable[[], bool]
+    steps_in_a_row: int = 0
 
     def advance(self) -> Wait | None:
         """Takes a step, and returns what the task then waits for, or None if it has ended."""
@@ -169,14 +174,15 @@ class StepRunner:
             self._ready.append(lane)
             self._schedule()
 
-    def _schedule(self) -> None:
-        if self._ready and self._credit_ns > 0 and not self._is_scheduled:
+    def _schedule(self, *, expects_wake: bool = False) -> None:
+        if (self._ready or expects_wake) and self._credit_ns > 0 and not self._is_scheduled:
             self._is_scheduled = True
             self._env.scheduler.call_soon(self._take_turn)
 
     def _take_turn(self) -> None:
         """Lets the first lane take one step if it has credit, and schedules the next."""
-        if self._is_closed:
+        if self._is_closed or not self._ready:
+            self._is_scheduled = False
             return
         lane, clock = self._ready.popleft(), self._env.clock
         wait: Wait = Until.TICK
@@ -197,10 +203,11 @@ class StepRunner:
         else:
             wait(partial(self._wake, lane))
         self._is_scheduled = False
-        self._schedule()
+        # If no page is missing, the lane wakes early in the next iteration, and can take its step in the same one.
+        self._schedule(expects_wake=wait is Until.PAGES)
 
     def _step(self, lane: BackgroundLane) -> Wait:
-        """Advances the first task of `lane`, moves it to the end or removes it, and returns what the lane waits for."""
+        """Advances the first task of `lane`, and returns what the lane waits for. The task then usually goes to the end."""
         key, task = next(iter(lane.tasks.items()))
         wait: Wait | None = None
         if (replica := task.replica) is None:
@@ -213,6 +220,10 @@ class StepRunner:
                 return Until.PAGES  # The error makes the prefetcher delay the next wait, which must not be a client's.
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
+        task.steps_in_a_row += 1
+        if wait is Until.PAGES and task.steps_in_a_row < STEPS_IN_A_ROW_MAX:
+            return wait
+        task.steps_in_a_row = 0
         del lane.tasks[key]
         if wait is None:
             return Until.TURN

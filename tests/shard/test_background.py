@@ -1,7 +1,8 @@
 """The runner of background work: its one budget, its turns, and how it ends the tasks of a replica."""
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 
 import pytest
@@ -12,6 +13,7 @@ from raftcache.shard.background import (
     ENDLESS_PERCENT_MAX,
     LOOP_PERCENT_MAX,
     STEP_NS_MIN,
+    STEPS_IN_A_ROW_MAX,
     BackgroundLane,
     StepRunner,
     Steps,
@@ -90,6 +92,46 @@ def test_an_iteration_of_the_loop_runs_one_step(rig: Rig) -> None:
     rig.env.scheduler.call_soon(serve)
     rig.tick()
     assert "".join(rig.steps).startswith("|a|b|c|d|a|b|c|d|")
+
+
+def test_pages_that_are_cached_cost_no_iteration(rig: Rig) -> None:
+    """The iterations of a busy node are long, so a wasted one after each step would halve the work on its indexes."""
+    rig.start(rig.steps.append("a") or Until.PAGES for _ in count())
+    iterations = count()
+
+    def serve() -> None:
+        rig.steps.append("|")
+        if next(iterations) < 4:
+            rig.env.scheduler.call_soon(serve)
+
+    rig.env.scheduler.call_soon(serve)
+    rig.tick()
+    assert "".join(rig.steps).startswith("|a|a|a|a|")
+
+
+def test_task_uses_its_pages_before_others_displace_them(rig: Rig) -> None:
+    """If the page cache is too small for the pages of all tasks, none would otherwise ever find its own."""
+    cached: deque[str] = deque(maxlen=2)
+
+    def read(name: str) -> None:
+        if name not in cached:
+            cached.append(name)
+            raise NotCached("cold")
+        rig.steps.append(name)
+
+    lane = rig.runner.add_lane()
+    for name in "abc":
+        rig.start(when_cached(partial(read, name)), lane)
+    rig.tick()
+    assert ["a", "b", "c"] == rig.steps
+
+
+def test_task_that_always_waits_for_pages_lets_others_go_on(rig: Rig) -> None:
+    """One replica's index, or the repair of its record, must not hold up the other replicas for long."""
+    lane = rig.start(rig.steps.append("a") or Until.PAGES for _ in count())
+    rig.start(rig.endless("b"), lane)
+    rig.tick()
+    assert "".join(rig.steps).startswith(2 * ("a" * STEPS_IN_A_ROW_MAX + "b"))
 
 
 def test_unused_time_lapses_and_debt_stays(rig: Rig) -> None:
