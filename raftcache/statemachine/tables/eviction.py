@@ -60,7 +60,7 @@ def evict(
     """Evicts the stored `keys` in order, at one revision, until the namespace fits its `NamespaceTable.limits`.
 
     It skips a key that was written after the revision `chosen_at`, or that the policy may not evict. Only if
-    it `is_strict` does it spare a hash whose fields all have TTLs, but which has none ittable.
+    it `is_strict` does it spare a hash whose fields all have TTLs, but which has none itself.
     It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
     """
     prefix, revision = data_prefix(namespace), Revision(table.revision + 1)
