@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.errors import PermissionDenied, RaftCacheError
+from raftcache.formats.feature_level import BASE, peer_level_min
 from raftcache.statemachine.loading import BATCH_RECORDS_MAX, count_lasting, loadable, paged_collections
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, decode_ranges, parse_page_key
 from raftcache.statemachine.model.layout import (
@@ -153,16 +154,34 @@ class RecordLoader:
 
 
 def check_may_load(admin: AdminClient, action: str) -> admin_pb2.GetClusterResponse:
-    """Returns the status of the cluster. Raises `CliError` if the user's rights do not allow a load.
+    """Returns the status of the cluster. Raises `CliError` if the user's rights or the nodes do not allow a load.
     `action` names the command in that error, such as "a restore".
     """
     try:
         cluster = admin.with_retries(admin.cluster)
+        require_loading_nodes(cluster, action)
         admin.call_with_retries(LoadRequest())  # An empty request loads nothing, but needs the same rights.
     except PermissionDenied as error:
         message = f"{action} needs the role admin, because it writes stored records"
         raise CliError(message, code=ExitCode.PERMISSION, hint="specify an administrator with --user") from error
     return cluster
+
+
+def require_loading_nodes(cluster: admin_pb2.GetClusterResponse, action: str) -> None:
+    """Raises `CliError` if an older release serves `cluster` at level 1. Such a node begins a restore, which locks the
+    clients out, and then refuses the records.
+    """
+    if cluster.feature_level >= BASE:
+        return
+    for node in cluster.nodes:
+        if node.alive and node.feature_level < peer_level_min(cluster.feature_level):
+            raise CliError(
+                f"{action} needs a newer cluster: {node.name} runs {node.version} at feature level "
+                f"{cluster.feature_level}; nothing was changed",
+                code=ExitCode.PRECONDITION,
+                hint="upgrade the cluster (see `raftcache help upgrade`); until then, use the `raftcache` command of "
+                "release 0.5.0",
+            )
 
 
 def load_requests(

@@ -16,7 +16,7 @@ from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
-from raftcache.backup.loader import THREADS, RecordLoader, ShardRecords
+from raftcache.backup.loader import THREADS, RecordLoader, ShardRecords, require_loading_nodes
 from raftcache.backup.restore_space import RestoreDestination, require_room
 from raftcache.catalog.settings import DEFAULTS
 from raftcache.config.quantities import parse_size
@@ -117,6 +117,7 @@ def restore_backup(
     first = without_unknown_credentials(target)
     with AdminClient(first) as admin, _explain_refusals():
         status = admin.cluster()
+        require_loading_nodes(status, "a restore")
         manifest = complete_manifest(archive, reporter)
         if manifest.has_exact_expiry and status.feature_level < EXACT_EXPIRIES:
             raise CliError(

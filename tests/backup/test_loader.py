@@ -16,6 +16,7 @@ from raftcache.backup.namespace_restore import COUNT_POLLS_MAX
 from raftcache.backup.restore import records_of
 from raftcache.config.settings import LimitsSection
 from raftcache.errors import PreconditionFailed, Unavailable
+from raftcache.formats.feature_level import NEWEST
 from raftcache.model.ids import ShardId
 from raftcache.server.http.console.cluster import fetch_cluster
 from raftcache.statemachine.loading import count_lasting
@@ -331,6 +332,35 @@ def test_the_room_is_checked_before_anything_changes(
     assert (before, False) == (new.nodes[1].engine.metadata.namespaces, new.nodes[1].engine.metadata.restoring)
     forced = run(*command.format(backup).split(), "--force")
     assert 0 == forced.exit_code, forced.output
+
+
+@pytest.mark.parametrize("supported", [1, 2, NEWEST])
+@pytest.mark.parametrize(
+    "command",
+    ["backup restore {}", "backup restore {} --namespace redis-0 --yes", "namespace convert redis-0 --sharded"],
+)
+def test_nothing_is_loaded_into_an_older_release_at_level_1(
+    run: Run, backup: str, monkeypatch: pytest.MonkeyPatch, command: str, supported: int
+) -> None:
+    """Its nodes would lock the clients out and then refuse the records. Nodes of this release load them at any level."""
+    new, describe = RedisServers(1, kind="pinned", feature_level=1), AdminClient.cluster
+    if "convert" in command:
+        new.connect(new.nodes[1]).call("SET k v")
+
+    def as_that_release(admin: AdminClient) -> admin_pb2.GetClusterResponse:
+        cluster = describe(admin)
+        cluster.nodes[0].feature_level = supported
+        return cluster
+
+    monkeypatch.setattr(AdminClient, "cluster", as_that_release)
+    before = new.nodes[1].engine.metadata.namespaces
+    serve_admin_calls(new, monkeypatch)
+    result = run(*command.format(backup).split())
+    if supported == NEWEST:
+        assert 0 == result.exit_code, result.output
+        return
+    assert (ExitCode.PRECONDITION, True) == (result.exit_code, "raftcache help upgrade" in result.stderr)
+    assert (before, False) == (new.nodes[1].engine.metadata.namespaces, new.nodes[1].engine.metadata.restoring)
 
 
 def test_full_temporary_directory_is_an_error_of_the_system(backup: str, monkeypatch: pytest.MonkeyPatch) -> None:
