@@ -45,6 +45,8 @@ RESPONSE_SECONDS_MAX = 3.0
 """The timeout of a call to one node while other endpoints are left to try. The node may itself wait for peers that are
 down, so this is twice that wait.
 """
+CONNECT_SECONDS = 3.0
+"""The timeout of an attempt to connect. It is longer than that of `Client`, which retries until its deadline."""
 
 ENDPOINT_CHOICE_SECONDS = 5.0
 """How long the admin client keeps its chosen endpoint before it checks again which one reaches most of the cluster."""
@@ -110,7 +112,7 @@ class AdminClient:
             allow_plaintext=target.allow_plaintext,
         )
         self._authorization = AuthorizationHeader(target.credentials, self._clock)
-        self._transport = BlockingTransport(options)
+        self._transport = BlockingTransport(options, connect_seconds=CONNECT_SECONDS)
 
     def __enter__(self) -> AdminClient:
         return self
@@ -306,7 +308,7 @@ class AdminClient:
         """
         until_ns = self._clock.monotonic_ns() + int(seconds * NS_PER_SECOND)
         call = ClientCall(endpoint, _METHODS[type(request)], request, seconds, self._cluster, can_fail_over)
-        call.authorization = self._authorization.current()
+        call.authorization, call.outwaits_stalls = self._authorization.current(), True
         while True:
             result: Response | CallFailure = self._transport.call(call)
             if not (isinstance(result, CallFailure) and result.definite):

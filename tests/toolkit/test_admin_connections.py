@@ -21,9 +21,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
 from raftcache.client import Tls
-from raftcache.client.transport import connection_state, reconnect
+from raftcache.client.transport import connection_state, exchange, reconnect
 from raftcache.client.transport.blocking_pool import BlockingPool
 from raftcache.errors import ConfigError, OutcomeUnknown, Unauthenticated
+from raftcache.toolkit import admin_client
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target
@@ -99,7 +100,7 @@ async def test_a_name_is_reached_although_some_of_its_nodes_hang(
     monkeypatch: pytest.MonkeyPatch, mute_addresses: int
 ) -> None:
     """The kernel accepts connections for a node that hangs, so only the handshake shows that it is the wrong choice."""
-    monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.5)
+    monkeypatch.setattr(admin_client, "CONNECT_SECONDS", 0.5)
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         async with wire_node(responding()) as node:
             resolve_to(monkeypatch, *[frozen.getsockname()[1]] * mute_addresses, int(node.endpoint.split(":")[1]))
@@ -135,7 +136,8 @@ async def test_a_change_without_a_response_is_not_repeated(on_event: On) -> None
 
 
 async def test_a_change_outwaits_a_node_that_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node misses a PING, and then responds."""
+    """The node misses a PING, and responds later than a write to a key would wait, but within the timeout."""
+    monkeypatch.setattr(exchange, "UNREPEATABLE_GRACE_SECONDS", 0.0)
     monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.01)
     missed = threading.Event()
     monkeypatch.setattr(BlockingPool, "_on_silent", lambda *_: missed.set())
@@ -146,6 +148,16 @@ async def test_a_change_outwaits_a_node_that_stalls(monkeypatch: pytest.MonkeyPa
 
     async with wire_node(stall) as node:
         assert ("done", True) == (await send(node.endpoint), missed.is_set())
+
+
+async def test_a_command_waits_longer_for_a_connection_than_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It gives up after one attempt, and an operator often asks a node just because it is slow."""
+    monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.01)
+    async with wire_node(responding()) as node:
+        with AdminClient(Target((node.endpoint,), "the test", 30.0, None)) as admin:
+            sent = asyncio.get_running_loop().run_in_executor(None, admin.send, CHANGE)
+            threading.Event().wait(0.3)  # The node's event loop stands still.
+            assert "done" == (await sent).description
 
 
 async def test_the_authority_is_the_given_one_or_the_systems(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -73,6 +73,8 @@ class ClientCall:
     """The W3C trace context of the caller's current span; empty if the application does not trace."""
     authorization: str = field(default="", repr=False)
     """The value of the `authorization` header, which holds the client's credentials; empty if it has none."""
+    outwaits_stalls: bool = False
+    """Whether the call waits for its whole timeout, even if its connection misses a PING."""
 
 
 @dataclass(slots=True)

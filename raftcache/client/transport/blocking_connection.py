@@ -159,13 +159,14 @@ def open_connection(
     on_silent: Callable[[BlockingConnection], None] = lambda _: None,
     *,
     failed_before: int = 0,
+    seconds: float | None = None,
 ) -> BlockingConnection | reconnect.DialFailure:
     """Connects to the node at `endpoint`, and returns an HTTP/2 connection that is ready for calls. `on_silent` is called
     if it later misses a PING. `failed_before` is the number of earlier attempts that have failed.
 
-    A failure is returned, at the latest after `CONNECT_SECONDS`.
+    A failure is returned, at the latest after `seconds`, which default to `CONNECT_SECONDS`.
     """
-    seconds_left, connection, tls = _countdown(clock, reconnect.CONNECT_SECONDS), None, None
+    seconds_left, connection, tls = _countdown(clock, seconds or reconnect.CONNECT_SECONDS), None, None
     candidates = 1
     try:
         if files is not None:

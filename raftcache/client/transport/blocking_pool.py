@@ -62,6 +62,8 @@ class PoolContext:
 
     clock: Clock
     tls: ReloadableTls | None
+    connect_seconds: float | None = None
+    """The timeout of an attempt to connect, if it is not `reconnect.CONNECT_SECONDS`."""
     silence_ns: int = 0
     """The monotonic time at which a connection last missed a PING. Idle connections that have received nothing since
     then are not used again.
@@ -314,7 +316,7 @@ class BlockingPool:
         if self._dialling_ns is not None:
             seconds = (now_ns - self._dialling_ns) / NS_PER_SECOND
             history.unresponsive = history.unresponsive or seconds >= reconnect.FAILOVER_DELAY_SECONDS
-            if seconds >= 2 * reconnect.CONNECT_SECONDS:
+            if seconds >= 2 * (self._context.connect_seconds or reconnect.CONNECT_SECONDS):
                 # The thread enforces its own timeout, except in the DNS resolver, which can hang for half a minute.
                 self._dialling_ns = None
                 history.on_failed(
@@ -329,7 +331,12 @@ class BlockingPool:
     def _dial(self, began_ns: int) -> None:
         """Makes one attempt to connect, in a background thread, and records its outcome."""
         outcome = open_connection(
-            self._endpoint, self._context.tls, self._clock, self._on_silent, failed_before=self._history.failures
+            self._endpoint,
+            self._context.tls,
+            self._clock,
+            self._on_silent,
+            failed_before=self._history.failures,
+            seconds=self._context.connect_seconds,
         )
         with self.lock:
             if self._dialling_ns != began_ns:

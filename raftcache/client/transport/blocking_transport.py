@@ -48,11 +48,12 @@ exception may have cut a frame short.
 class BlockingTransport:
     """Sends the calls and streams of one `Client` or admin client in one process. It is thread-safe."""
 
-    def __init__(self, options: ClientOptions) -> None:
+    def __init__(self, options: ClientOptions, *, connect_seconds: float | None = None) -> None:
+        """`connect_seconds` replaces `reconnect.CONNECT_SECONDS`."""
         self._tls = options.tls
         self._clock = SystemClock()
         self._process_id = os.getpid()
-        self._context = PoolContext(self._clock, None)
+        self._context = PoolContext(self._clock, None, connect_seconds)
         self._pools: dict[str, BlockingPool] = {}
         weakref.finalize(self, _disconnect, self._pools, self._process_id)
 

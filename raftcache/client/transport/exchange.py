@@ -199,7 +199,9 @@ class PendingCall(Exchange):
     def __init__(self, call: ClientCall) -> None:
         super().__init__(call.endpoint, call.method.path, call.timeout, call.cluster, call.authorization)
         self.can_fail_over = call.can_fail_over
-        if not call.repeatable:
+        if call.outwaits_stalls:
+            self.grace_seconds = call.timeout
+        elif not call.repeatable:
             self.grace_seconds = UNREPEATABLE_GRACE_SECONDS
         self.traceparent = call.traceparent
         self.request: bytes = call.message.SerializeToString()
