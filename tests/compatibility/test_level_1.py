@@ -17,11 +17,13 @@ from raftcache.catalog.patch import apply_patch, patch_between
 from raftcache.errors import PreconditionFailed, StorageFull, UnsupportedVersion
 from raftcache.formats.feature_level import BASE, LEVEL_1_ADVICE, NEWEST
 from raftcache.model.ids import ClusterId, NodeId
+from raftcache.node.admin.findings import Finding
 from raftcache.server.node_files import METADATA_FILE, read_metadata
 from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.data_directory import IDENTITY, DataDirectory, DataDirectoryIdentity, read_identity
 from raftcache.storage.fs.disk import Disk, OsDisk, make_durable_directory, write_file_atomically
 from raftcache.storage.fs.mirrored import read_mirrored
+from raftcache.telemetry.events import redact_keys
 from raftcache.transport import handshake
 from raftcache.transport.handshake import ConnectionPurpose, Hello, HelloRefusal, HelloReply, PeerIdentity
 from tests.compatibility import sample_data, stored
@@ -102,7 +104,7 @@ def test_metadata_keeps_its_level_until_that_is_raised(data: Path) -> None:
     ("level", "supported", "fits"), [(1, 1, False), (1, 2, False), (1, NEWEST, True), (2, 1, False), (2, 2, True)]
 )
 def test_older_releases_are_refused_at_level_1(data: Path, level: int, supported: int, fits: bool) -> None:
-    """That holds for both sides of the handshake, which give the way out, and for a join."""
+    """That holds for both sides of the handshake, which give the way out, and for a join. `status` adds no other advice."""
     mine = PeerIdentity(ClusterId(7), NodeId(1), 1, ("host", 1), 1 << 20, NEWEST)
     theirs = replace(mine, node=NodeId(2), feature_level=supported)
     verdict = handshake.check_hello(Hello(theirs, mine.node, ConnectionPurpose.LINK), mine, 0, level=level)
@@ -118,6 +120,7 @@ def test_older_releases_are_refused_at_level_1(data: Path, level: int, supported
     assert isinstance(error, UnsupportedVersion)
     received = handshake.decode_refusal(handshake.encode_refusal(verdict))
     assert [level == 1] * 2 == [LEVEL_1_ADVICE in text for text in (received.explanation, error.message)]
+    assert (level == 1) == (not Finding("node_refused", redact_keys(received.explanation)).advice)
     with pytest.raises(PreconditionFailed, match="start a newer release"):
         joining.check_can_join(metadata)
 
