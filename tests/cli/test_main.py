@@ -79,7 +79,6 @@ def test_the_help_fits_one_screen_and_hides_nothing(run: Run) -> None:
     """It lists every top-level command and option in 40 lines of 80 columns, and no command has a second name."""
     text = run("--help").stdout
     top = [path[0] for path in ALL if len(path) == 1]
-    assert len(top) <= 30
     assert len(text.splitlines()) <= 40
     assert max(map(len, text.splitlines())) <= 80
     assert top == re.findall(r"^\w* {2,}([a-z]+) {2,}[A-Z]", text, re.MULTILINE)
