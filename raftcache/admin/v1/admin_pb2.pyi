@@ -2361,9 +2361,7 @@ class NamespaceSettings(_message.Message):
     keys_max: _builtins.int
     """The maximum number of keys in the namespace, summed over all shards."""
     eviction: Global___Eviction.ValueType
-    """The eviction policy, which applies when the namespace reaches one of its limits or a node runs low on disk space or
-    memory.
-    """
+    """The eviction policy, which applies when the namespace reaches one of its limits or a node runs low on disk space."""
     default_ttl_ms: _builtins.int
     """The TTL in milliseconds for keys that are written without a TTL."""
     kind: Global___NamespaceKind.ValueType

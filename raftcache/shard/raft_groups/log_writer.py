@@ -221,7 +221,7 @@ class LogWriter:
         self._preallocating = False
 
     def housekeep(self) -> None:
-        """Deletes the log segments that no replica needs, and saves the WAL's synced position. The engine calls it once
+        """Deletes the log segments that no replica needs, and saves the WAL's synced position. It is called once
         a second.
 
         While the disk is slow, the position is saved even if unchanged, to measure the disk's latency again. Otherwise

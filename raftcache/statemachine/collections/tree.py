@@ -527,7 +527,7 @@ def empty_tree(pager: Pager) -> CountedTree:
 
 
 def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
-    """Returns the tree whose top node is `encoded`, an array from `CountedTree.encode`. `pager` reads its pages."""
+    """Returns the tree whose top node is `encoded`, an array from `encode_top`. `pager` reads its pages."""
     top = node_of(encoded[0], encoded[1])
     tree = CountedTree(pager, top, top.item_count())
     if len(encoded) > 2:

@@ -28,9 +28,9 @@ Rejected alternatives
 ---------------------
 - *Sync every commit.* The log has made those writes durable already, and the database's syncs would delay those of the log.
   Nor would it be enough, because most commits are not the state at any log entry.
-- *Copy the database for each checkpoint.* An earlier version did that. The node then had a second, verified copy, but the
-  cost of a write grew with the data: a shard of 3 GB wrote 119 bytes for each byte that it stored. Now a node holds one copy,
-  and repairs damage from another replica.
+- *Copy the database for each checkpoint.* The node would have a second, verified copy, but the cost of a write would grow
+  with the data: a shard of 3 GB would write 119 bytes for each byte that it stores. So a node holds one copy, and repairs
+  damage from another replica.
 
 An example
 ----------

@@ -14,8 +14,8 @@ and one flipped bit there would let LMDB overwrite a page that is in use.
 Rejected alternatives
 ---------------------
 - *Verify all keys at every start.* That takes seconds per gigabyte, during which the replica cannot serve.
-- *Skip the verification after a clean shutdown.* An earlier version left a marker with a digest of the file, but that digest
-  also vouched for any damage that the file already had.
+- *Skip the verification after a clean shutdown.* A marker with a digest of the file would also vouch for any damage that
+  the file already has.
 """
 
 from functools import partial
