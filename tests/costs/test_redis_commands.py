@@ -81,7 +81,6 @@ SCALED = {
     "BATCH_KEYS": 1024 // SCALE,
     "BATCH_BYTES": (1 << 20) // SCALE,
     "PAGE_KEYS_MAX": 16,
-    "EXTEND_KEYS": 16,
     "BACKLOG_KEYS_IN_FLIGHT": 16,
 }
 """Constants of the modules in `PATCHED`, by name."""

@@ -402,7 +402,7 @@ def test_the_kind_of_a_namespace_is_fixed_and_numbers_do_not_overflow() -> None:
 def test_status_says_which_limit_a_pinned_namespace_nears(shards: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Disk, memory and CPU each give a notice, but a node that is busy with other namespaces does not."""
     monkeypatch.setattr(load_reports, "USAGE_EVERY_TICKS", 4)
-    monkeypatch.setattr("raftcache.node.engine.PERIOD_TICKS", 4)
+    monkeypatch.setattr("raftcache.node.topology.subsystem.PERIOD_TICKS", 4)
     cluster = Cluster(InProcessCluster(3, shards=shards), pinned=True)
     nodes, (share,) = cluster.nodes, cluster.info().shares
     leader = nodes.lead(share.shard)
