@@ -2,6 +2,9 @@
 
 A trial takes fresh seeds, one after the other, until one fails or the budget of CPU time is used up. It tries at
 least `SEEDS_MIN` seeds before it gives up. Five trials per bug; a bug counts as caught if all five found it.
+
+A seed that fails with an error such as `AttributeError` is no catch. It fails the run, because the bug's patch has
+probably outlived a name that it uses.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ from __future__ import annotations
 import argparse
 import gc
 import os
+import re
 import statistics
 import sys
 import time
@@ -38,6 +42,7 @@ from tests.simulation.faults.plan import (
 )
 from tests.simulation.run import run
 from tests.simulation.workloads.features import ALL_SHARDS_FEATURES, SMALL_DISK_FEATURES, plan_with, splitting_with
+from tests.simulation.world.world import Problem
 from tests.simulation.zoo import BUGS, broken
 
 TRIALS = 5
@@ -64,6 +69,22 @@ SPECIAL_PLANS = (
     }
 )
 """The functions that draw the plans for the habitats that have plans of their own."""
+_STALE_ERRORS = re.compile(r"\b(Attribute|Type|Name|UnboundLocal|Import|ModuleNotFound)Error\b")
+"""The errors of code that uses a name or a signature that is gone. Only a problem's text has them, because the product
+catches most exceptions, and reports them as a stopped replica or an event.
+"""
+
+
+class StalePatch(Exception):
+    """The patch of a bug has crashed, so the seed says nothing about the checkers."""
+
+
+def caught_by(problems: list[Problem]) -> str:
+    """Returns the invariant that a seed with a bug has violated first. Raises: `StalePatch`."""
+    for problem in problems:
+        if _STALE_ERRORS.search(problem.text):
+            raise StalePatch(str(problem))
+    return problems[0].kind
 
 
 @dataclass(slots=True)
@@ -76,11 +97,14 @@ class Catch:
     seeds: list[int] = field(default_factory=list)
     """How many seeds each trial needed."""
     missed: int = 0
+    stale: str = ""
+    """The error with which the bug's patch has crashed, if it has."""
 
     def row(self) -> str:
         """Returns the results as a row of a Markdown table."""
         caught = len(self.seconds)
         by = ", ".join(f"{kind} {times}" if caught > 1 else kind for kind, times in self.by.most_common())
+        by = "THE PATCH IS STALE" if self.stale else by
         seconds = f"{statistics.median(self.seconds):.1f}" if self.seconds else "-"
         slowest = f"{max(self.seconds):.1f}" if self.seconds else "-"
         seeds = f"{statistics.median(self.seeds):.0f}" if self.seeds else "-"
@@ -89,7 +113,7 @@ class Catch:
 
 def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str, float, int] | None:
     """Runs seeds with the named bug until one fails. Returns the violated invariant, the CPU seconds and the number of
-    seeds, or None if the budget ran out.
+    seeds, or None if the budget ran out. Raises: `StalePatch`.
     """
     started = time.process_time()
     habitat = BUGS[name].habitat
@@ -107,7 +131,7 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
             verdict = run(seed, plan)
             took = time.process_time() - started
             if verdict.problems:
-                return verdict.problems[0].kind, took, seeds
+                return caught_by(verdict.problems), took, seeds
             if took > budget_s and seeds >= SEEDS_MIN:
                 return None
     return None
@@ -117,7 +141,12 @@ def run_trials(name: str, first_seed: int, *, trials: int, budget_s: float) -> C
     """Runs the trials for the named bug, each with seeds of its own, and returns their results."""
     catch = Catch(name)
     for trial in range(trials):
-        found = hunt(name, first_seed=first_seed + trial * SEEDS_PER_TRIAL, budget_s=budget_s)
+        try:
+            found = hunt(name, first_seed=first_seed + trial * SEEDS_PER_TRIAL, budget_s=budget_s)
+        except StalePatch as error:
+            catch.missed += trials - trial
+            catch.stale = str(error)
+            break
         if found is None:
             catch.missed += 1
         else:
@@ -160,6 +189,8 @@ def main() -> int:
         for catch in pool.map(try_bug, names, first_seeds):
             missed += catch.missed
             print(catch.row(), flush=True)
+            if catch.stale:
+                print(f"the patch of {catch.name} no longer fits the code: {catch.stale}", file=sys.stderr)
     return 1 if missed else 0
 
 

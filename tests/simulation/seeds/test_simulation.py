@@ -22,7 +22,7 @@ from tests.simulation.search import assert_caught, assert_passes_with
 from tests.simulation.shrink import shrink
 from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
-from tests.simulation.zoo_run import SPECIAL_PLANS
+from tests.simulation.zoo_run import SPECIAL_PLANS, caught_by
 
 SEEDS = range(1000, 1060)
 """The seeds that the tests run. Each takes a few seconds."""
@@ -128,7 +128,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
     """Random schedules find each of these deliberate bugs within a few seeds."""
     with broken(name):
         for seed in range(1, 41):
-            if run(seed).problems:
+            if (problems := run(seed).problems) and caught_by(problems):
                 return
     pytest.fail(f"{name} survived")
 
