@@ -78,6 +78,22 @@ def test_endless_lane_keeps_to_its_small_share(rig: Rig) -> None:
     assert 10 * rig.tick_ms * ENDLESS_PERCENT_MAX // 100 == len(rig.steps)
 
 
+def test_idle_lane_earns_no_burst(rig: Rig) -> None:
+    """The scrub rests between its passes, and must then keep to its share although the common budget has more."""
+    lane = rig.runner.add_lane(is_endless=True)
+    rig.tick(10)
+    rig.start(rig.endless("scrub"), lane)
+    rig.nodes.run()
+    assert rig.tick_ms * ENDLESS_PERCENT_MAX // 100 == len(rig.steps)
+
+
+def test_tasks_of_a_lane_take_turns(rig: Rig) -> None:
+    """A large replica must not hold up the work on the others."""
+    rig.start(rig.endless("b"), rig.start(rig.endless("a")))
+    rig.tick()
+    assert "".join(rig.steps).startswith("ababab")
+
+
 def test_an_iteration_of_the_loop_runs_one_step(rig: Rig) -> None:
     """Other work, which schedules itself once in each iteration, never waits for two steps."""
     for name in "abcd":
@@ -225,6 +241,20 @@ def test_error_ends_only_its_task(rig: Rig, error: Exception, stops: bool) -> No
     lane.start("next", rig.endless("next"), None)
     rig.tick()
     assert (["next"], {"next"}, stops) == (list(lane.tasks), set(rig.steps), bool(rig.replica.stopped))
+
+
+def test_lost_record_delays_no_client(rig: Rig) -> None:
+    """The lane takes the delay that the read of a damaged record leaves for whoever waits next."""
+
+    def fail() -> None:
+        rig.env.prefetcher.delay_next_wait()
+        raise RecordLost("gone")
+
+    rig.start(when_cached(fail))
+    rig.tick()
+    rig.env.prefetcher.wait(lambda: rig.steps.append("client"))
+    rig.nodes.run()
+    assert ["client"] == rig.steps
 
 
 def test_error_without_a_replica_is_not_swallowed(rig: Rig) -> None:

@@ -141,3 +141,19 @@ def test_rebuild_that_ends_during_a_checkpoint_gets_another(monkeypatch: pytest.
         pass
     nodes.tick(15)
     assert before + 2 == engine.storage.checkpointer.checkpoints
+
+
+@pytest.mark.interpreted
+def test_work_that_had_to_wait_goes_on_at_the_next_tick_though_the_replica_is_quiesced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A quiesced replica is otherwise visited only once in 25 ticks, and each wait would last that long."""
+    nodes, steps = InProcessCluster(1, quiesce_after_ticks=3), []
+    node = nodes.lead()
+    nodes.until(lambda: node.replica().is_quiesced, "the group to quiesce")
+    maintainer = node.engine.storage.index_maintainer
+    monkeypatch.setattr(maintainer, "_must_store_tree", lambda machine: machine is machine_of(node))
+    monkeypatch.setattr(maintainer, "_step", lambda replica, _: steps.append(replica.is_quiesced))
+    nodes.until(lambda: bool(steps), "the first visit")
+    nodes.tick(3)
+    assert [True] * 4 == steps

@@ -71,6 +71,19 @@ def test_repacking_waits_for_a_backup(node: InProcessNode) -> None:
     node.nodes.until(lambda: "state_repacked" in node.observer.names(), "the repacking")
 
 
+def test_a_backup_ends_the_pass_that_is_under_way(node: InProcessNode) -> None:
+    """The pass would otherwise fill the disk with pages that the backup retains."""
+    state = node.replica().state
+    with patch.object(state.database, "repack", side_effect=lambda lo, _, **__: lo) as repack:
+        leave_no_room(node)
+        node.nodes.until(lambda: repack.called, "the first step")
+        node.engine.storage.backups.on_make(MakeBackupCopyRequest(1, SHARD, 0))
+        node.nodes.until(lambda: bool(state.state_copies.streams), "the copy")
+        repack.reset_mock()
+        node.nodes.tick(2)
+    assert 0 == repack.call_count
+
+
 def test_a_pass_that_frees_nothing_is_not_repeated(node: InProcessNode) -> None:
     """Otherwise a full node would spend a third of its time on it."""
     with patch.object(node.replica().state.database, "repack", side_effect=lambda _, hi, **__: hi) as repack:
