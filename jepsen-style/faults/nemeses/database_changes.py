@@ -46,7 +46,7 @@ amid_faults = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False, worklo
 
 
 @nemesis("database-commands", hold=(0.1, 1.0), workload="database", reaches=("database commands",))
-async def database_commands(context: NemesisContext) -> AsyncIterator[str]:
+async def any_command(context: NemesisContext) -> AsyncIterator[str]:
     """A flush, drop, conversion, backup or revocation at a random moment. It runs beside other nemeses."""
     name = context.random.choice(
         [name for name in COMMANDS if name != "revocation" or context.cluster.has_access_control]
