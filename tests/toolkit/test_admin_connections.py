@@ -28,6 +28,7 @@ from raftcache.toolkit import admin_client
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target
+from raftcache.toolkit.signals import signal_handlers
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 from tests.framework.network.certificates import Authority
@@ -208,7 +209,10 @@ def test_ctrl_c_ends_a_call_that_waits(admin: FakeAdmin) -> None:
     """The command does not wait for its timeout."""
     admin.held = threading.Event()
     words = ["cluster", "set", "balance", "off", "--timeout=10m", f"--endpoints={admin.address}"]
-    with subprocess.Popen([sys.executable, "-m", "raftcache.cli", *words], stderr=subprocess.PIPE) as process:
+    # A test run in the background ignores SIGINT, and the command would inherit that.
+    with signal_handlers([signal.SIGINT], signal.default_int_handler):
+        process = subprocess.Popen([sys.executable, "-m", "raftcache.cli", *words], stderr=subprocess.PIPE)
+    with process:
         try:
             wait_until(lambda: admin.changes, "the change to arrive")
             process.send_signal(signal.SIGINT)

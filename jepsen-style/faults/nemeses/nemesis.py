@@ -65,7 +65,7 @@ _GROUPS = {
     "lost_write": "process",
     "small_disks": "process",
     "stuck_follower": "process",
-    "changes": "database",
+    "database_changes": "database",
     "timing": "time",
     "membership": "time",
     "splits": "split",
