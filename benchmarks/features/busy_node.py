@@ -1,6 +1,7 @@
 """The command `raftcache`, with a node that starts each kind of background work again as soon as it has ended."""
 
 from raftcache.cli.main import main
+from raftcache.model.ids import CATALOG_SHARD
 from raftcache.shard.repair.scrub import Scrubber
 from raftcache.shard.state import repacking
 from raftcache.shard.state.repacking import Repacker
@@ -24,7 +25,7 @@ def restart_work(repacker: Repacker, old_orders: list[LruOrder]) -> None:
 
 def keep_busy() -> None:
     """Patches modules that are not compiled, so it works with both builds."""
-    tick, repack, old_orders = Repacker.tick, Repacker._repack, list[LruOrder]()
+    tick, repack, may_repack, old_orders = Repacker.tick, Repacker._repack, Repacker._may_repack, list[LruOrder]()
 
     def busy_tick(self: Repacker) -> None:
         restart_work(self, old_orders)
@@ -36,6 +37,8 @@ def keep_busy() -> None:
 
     Repacker.tick, Repacker._repack = busy_tick, counted_repack
     Repacker._room_bytes_min = lambda self: 1 << 60
+    # The tiny catalog would otherwise be chosen for every pass.
+    Repacker._may_repack = lambda self, replica: replica.shard != CATALOG_SHARD and may_repack(self, replica)
     repacking.GAIN_DIVISOR = 1 << 60
     # Files are checked in threads and other processes, so only the live records cost the event loop time.
     Scrubber._check_database = Scrubber._check_segment = lambda self, subject: iter(())

@@ -28,7 +28,6 @@ from raftcache.toolkit import admin_client
 from raftcache.toolkit.admin_client import AdminClient
 from raftcache.toolkit.exits import EndpointsFailed, ExitCode
 from raftcache.toolkit.options import Target
-from raftcache.toolkit.signals import signal_handlers
 from tests.framework.cli.fake_admin import FakeAdmin
 from tests.framework.cli.shell import Run
 from tests.framework.network.certificates import Authority
@@ -210,9 +209,8 @@ def test_ctrl_c_ends_a_call_that_waits(admin: FakeAdmin) -> None:
     admin.held = threading.Event()
     words = ["cluster", "set", "balance", "off", "--timeout=10m", f"--endpoints={admin.address}"]
     # A test run in the background ignores SIGINT, and the command would inherit that.
-    with signal_handlers([signal.SIGINT], signal.default_int_handler):
-        process = subprocess.Popen([sys.executable, "-m", "raftcache.cli", *words], stderr=subprocess.PIPE)
-    with process:
+    program = "import signal; signal.signal(signal.SIGINT, signal.default_int_handler); import raftcache.cli.__main__"
+    with subprocess.Popen([sys.executable, "-c", program, *words], stderr=subprocess.PIPE) as process:
         try:
             wait_until(lambda: admin.changes, "the change to arrive")
             process.send_signal(signal.SIGINT)
