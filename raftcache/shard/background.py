@@ -16,7 +16,7 @@ Rules of this file:
 - All steps together take at most `LOOP_PERCENT_MAX` of the event loop's time. Each tick grants its part. Unused credit
   lapses, and debt stays.
 - The task of a replica ends when that replica stops or gets another state machine, so no step needs to check that. An
-  exception ends the task, and is handled as any other of that replica.
+  exception ends the task, and goes to `ReplicaLifecycle.on_error`.
 
 Expiry, eviction, garbage collection and splits do not run here, because the log paces them.
 """
@@ -145,7 +145,7 @@ class StepRunner:
         self._lanes: list[BackgroundLane] = []
         self._ready: deque[BackgroundLane] = deque()
         self._until_tick: list[BackgroundLane] = []
-        """The lanes that wait for the next tick, for their task's sake or for lack of credit."""
+        """The lanes that continue at the next tick, because a task asked for that or the lane has used up its time."""
         self._credit_ns = 0
         self._is_scheduled = self._is_closed = False
 
@@ -207,7 +207,9 @@ class StepRunner:
         self._schedule(expects_wake=wait is Until.PAGES)
 
     def _step(self, lane: BackgroundLane) -> Wait:
-        """Advances the first task of `lane`, and returns what the lane waits for. The task then usually goes to the end."""
+        """Advances the first task of `lane`, and returns what the lane waits for. An unfinished task then moves behind
+        the others, unless it waits for pages (see `STEPS_IN_A_ROW_MAX`).
+        """
         key, task = next(iter(lane.tasks.items()))
         wait: Wait | None = None
         if (replica := task.replica) is None:

@@ -23,7 +23,7 @@ class PageUsage:
         """The value of `written_bytes` when the last sync of the database began."""
 
     def on_checkpoint_begun(self) -> None:
-        """Counts `grown_bytes` and `unsynced_bytes` from the last commit on. Raises: `StateLost`."""
+        """Resets `grown_bytes` and `unsynced_bytes`, so that they count only later commits. Raises: `StateLost`."""
         self._written_at_sync = self.written_bytes()
         self._allocated_at_checkpoint = self.allocated_bytes()
 
